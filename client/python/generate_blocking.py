@@ -17,6 +17,8 @@ RULES = [
     (r'\A""".*"""', '"""The blocking API."""'),
     (r"\btasks can share\b", "threads can share"),
     (r"\b(async|await) ", ""),
+    (r"\bAsyncGenerator, Awaitable, Callable\b", "Callable, Generator"),
+    (r"\bAwaitable\[T\] \| ", ""),
     (r"\b__a(enter|exit)__", r"__\1__"),
     (r"\b_asyncio_", "_blocking_"),
     (r"\bAsyncio(?=[A-Z])", "Blocking"),

@@ -15,15 +15,20 @@ from json_lines import DEADLINE_SECONDS, Json, arguments, serve
 T = TypeVar("T", understudy.Transaction, understudy.AsyncTransaction)
 
 
+class TooLow(Exception):
+    """The step `require` of a transaction has failed."""
+
+
 class Driver:
     def __init__(self, endpoints: list[str], attempt_seconds: float) -> None:
-        direct = os.environ.get("DIRECT_ROUTING") != "off"
-        self._client = understudy.Client(
-            endpoints, timeout=DEADLINE_SECONDS, attempt_timeout=attempt_seconds, direct_routing=direct
-        )
-        self._async_client = understudy.AsyncClient(
-            endpoints, timeout=DEADLINE_SECONDS, attempt_timeout=attempt_seconds, direct_routing=direct
-        )
+        options: dict[str, Any] = {
+            "timeout": DEADLINE_SECONDS,
+            "attempt_timeout": attempt_seconds,
+            "direct_routing": os.environ.get("DIRECT_ROUTING") != "off",
+            "site": os.environ.get("SITE"),
+        }
+        self._client = understudy.Client(endpoints, **options)
+        self._async_client = understudy.AsyncClient(endpoints, **options)
         self._unknown: dict[int, understudy.OutcomeUnknown] = {}
         self._cancellable: dict[int, Future[understudy.Written]] = {}
         self._cancellable_lock = threading.Lock()
@@ -142,15 +147,34 @@ class Driver:
     def modify(self, command: Json) -> Json:
         key, name = bytes.fromhex(command["key"]), bytes.fromhex(command.get("name", ""))
 
-        def function(found: understudy.Object | None) -> understudy.Modification | bytes:
-            if command["action"] != "append":
-                return understudy.KEEP if command["action"] == "keep" else understudy.DELETE
-            old = (found and found.get(name)) or b""
-            assert isinstance(old, bytes)
-            return old + bytes.fromhex(command["value"])
+        def function(found: understudy.Object | None) -> understudy.Modification | bytes | int:
+            old = None if found is None else found.get(name)
+            if command["action"] == "double":
+                return old * 2 if isinstance(old, int) else 1
+            if command["action"] == "append":
+                return (old if isinstance(old, bytes) else b"") + bytes.fromhex(command["value"])
+            return understudy.KEEP if command["action"] == "keep" else understudy.DELETE
 
         namespace = self._namespace(command)
         return self._report(command, lambda: namespace.modify(key, function, name=name, ttl=_ttl(command)))
+
+    def transact(self, command: Json) -> Json:
+        runs: list[list[bytes | int | None]] = []
+
+        def function(handle: understudy.TransactionHandle) -> None:
+            reads: list[bytes | int | None] = []
+            runs.append(reads)
+            for step in command["steps"]:
+                _run_step(handle, step, reads)
+
+        namespace, key = self._namespace(command), command.get("idempotency_key")
+        try:
+            response = self._report(command, lambda: namespace.transact(function, idempotency_key=key))
+        except TooLow:
+            response = {"result": "raised"}
+        if response["result"] in ("applied", "raised"):
+            response["reads"] = list(map(_value_json, runs[-1]))
+        return {**response, "runs": len(runs)}
 
     def create_namespace(self, command: Json) -> Json:
         names = ("mode", "shards", "copies", "transactions", "if_not_exists")
@@ -200,13 +224,16 @@ class Driver:
         try:
             written = write()
         except understudy.NotApplied as error:
-            return {"result": "not_applied", "reason": error.reason, "message": str(error)}
+            details = {"message": str(error), "first_applied": error.first_applied}
+            return {"result": "not_applied", "reason": error.reason, **details}
         except understudy.OutcomeUnknown as error:
             self._unknown[command["id"]] = error
             is_conflict = isinstance(error, understudy.InConflict)
             return {"result": "unknown", "reason": "CONFLICT" if is_conflict else error.reason}
         except CancelledError:
             return {"result": "unknown"}
+        if isinstance(written, understudy.Transacted):
+            return {"result": "duplicate" if written.duplicate else "applied"}
         if not isinstance(written, understudy.Written):
             return {"result": "kept" if written is None else "applied"}
         first = written.results[0] if written.results else None
@@ -241,6 +268,26 @@ def _build(transaction: T, command: Json) -> T:
     if condition := command.get("if_value"):
         transaction.if_value(bytes.fromhex(condition["key"]), bytes.fromhex(condition["value"]))
     return transaction
+
+
+def _run_step(handle: understudy.TransactionHandle, step: Json, reads: list[bytes | int | None]) -> None:
+    op, key = step["op"], bytes.fromhex(step.get("key", ""))
+    if op == "require":
+        if sum(value for value in reads if isinstance(value, int)) < int(step["at_least"]):
+            raise TooLow
+    elif op == "put":
+        handle.put(key, bytes.fromhex(step["value"]))
+    elif op == "add":
+        handle.add(key, int(step["delta"]))
+    elif op == "delete":
+        handle.delete(key)
+    else:
+        found = handle.get(key)
+        value = None if found is None else found.value
+        if op == "get":
+            reads.append(value)
+        else:
+            handle.put(key, (value if isinstance(value, bytes) else b"") + bytes.fromhex(step["value"]))
 
 
 def _ttl(fields: Json) -> timedelta | None:

@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import time
-import types
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -190,9 +189,7 @@ def test_a_closed_session_fails_at_most_one_write(cluster, proxy, key):
 
 @pytest.mark.parametrize("hours", [2, -30])
 def test_a_wrong_clock_is_corrected(shop, key, monkeypatch, hours):
-    # gRPC computes its deadlines from `time.time`, so only the sessions get the wrong clock.
-    clock = types.SimpleNamespace(time=lambda: time.time() + hours * 3600)
-    monkeypatch.setattr("understudy_client._sessions.time", clock)
+    monkeypatch.setattr("understudy_client._clock.wall", lambda: time.time() + hours * 3600)
     assert [shop.add(key, 1), shop.add(key, 1)] == [1, 2]
 
 

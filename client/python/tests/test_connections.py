@@ -3,7 +3,6 @@
 import contextlib
 import socket
 import threading
-import types
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
@@ -43,7 +42,7 @@ def test_a_client_leaves_the_first_address_of_a_name(node, other_node, connect, 
 
 @pytest.mark.parametrize(("reason", "connections"), [("NO_PRIMARY", 2), ("OVERLOADED", 1)])
 def test_repeated_failures_open_few_connections(node, balancer, connect, monkeypatch, reason, connections):
-    monkeypatch.setattr(_channels, "time", types.SimpleNamespace(monotonic=lambda: 0.0))
+    monkeypatch.setattr(_channels, "monotonic", lambda: 0.0)
     shop = connect(balancer.address, direct_routing=False).namespace("shop")
     for _ in range(5):
         node.script.extend([error(reason)] * 2)

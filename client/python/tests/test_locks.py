@@ -1,6 +1,7 @@
 """Locks, against a real cluster and against scripted nodes."""
 
 import asyncio
+import contextlib
 import re
 import threading
 import time
@@ -12,12 +13,23 @@ from routing_support import eventually
 from test_cluster import python
 
 from understudy_client import AsyncClient, Client, LockLost, Refused, Unavailable
-from understudy_client._generated.objects_pb2 import ExecuteRequest, ExecuteResponse, WatchResponse
+from understudy_client._generated.objects_pb2 import (
+    ExecuteRequest,
+    ExecuteResponse,
+    ReadResponse,
+    WatchResponse,
+)
 from understudy_client._generated.request_log_pb2 import FollowRequest, FollowResponse
 
 TAKEN = respond(
     ExecuteResponse(outcome={"status": 2}, pair={"epoch": 1, "version": 5}, level="LEVEL_IN_SYNC")
 )
+MINE = b"waiter/00000000000000010000000000000005"
+HELD = respond(
+    ReadResponse(objects=[{"object": {"components": [{}, {"name": MINE}]}}], token={"epoch": 1, "version": 7})
+)
+# The responses to a waiter's first try, to its joining the queue, and to its read.
+QUEUED = [TAKEN, lambda context, run: run(), HELD]
 FORKS_AND_EXITS = """
 import os, sys
 from understudy_client import Client
@@ -43,7 +55,7 @@ def fake(node, connect):
 
 def operations(node):
     return [
-        each.ops[0].WhichOneof("kind") if isinstance(each, ExecuteRequest) else "follow"
+        each.ops[0].WhichOneof("kind") if isinstance(each, ExecuteRequest) else type(each).__name__
         for each in node.requests
     ]
 
@@ -81,6 +93,53 @@ def test_threads_hold_a_lock_one_after_another(cluster, key):
         assert (shop.get(key + "n").value, tokens) == (b"x" * 12, sorted(set(tokens)))
 
 
+def test_waiters_of_several_clients_get_the_lock_in_order_with_few_writes(cluster, key):
+    def work(number):
+        with namespaces[number % 3].lock(key, ttl=60):
+            order.append(number)
+
+    order = []
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(Client(cluster.nodes, timeout=30)) for _ in range(3)]
+        shop, *_ = namespaces = [client.namespace("shop") for client in clients]
+        threads = stack.enter_context(ThreadPoolExecutor(12))
+        with shop.lock(key, ttl=60) as first:
+            for number in range(12):
+                threads.submit(work, number)
+                eventually(lambda number=number: len(shop.get(key).components) == number + 2)
+        threads.shutdown()
+        writes = 0
+        for event in shop.follow(prefix=key):
+            writes += event.position > first.token
+            if event.objects[0].expires_at is None:
+                break
+    assert (order, writes) == (list(range(12)), 12 * 3 + 1)
+
+
+def test_a_dead_waiter_and_a_release_by_deletion_do_not_block_the_queue(cluster, key):
+    with Client(cluster.nodes, timeout=30) as client, ThreadPoolExecutor(1) as threads:
+        shop = client.namespace("shop")
+        first = shop.lock(key, ttl=600).acquire()
+        shop.put(key, "", name="waiter/" + "0" * 32)
+        second = threads.submit(shop.lock(key, ttl=600, timeout=60).acquire)
+        eventually(lambda: len(shop.get(key).components) == 3)
+        first.release()
+        assert second.result().token > first.token
+        third = threads.submit(shop.lock(key, timeout=60).acquire)
+        eventually(lambda: len(shop.get(key).components) == 2)
+        shop.delete(key)
+        assert third.result().release()
+        assert shop.get(key) is None
+
+
+def test_an_outage_is_not_a_lock_timeout(node, connect):
+    node.default = error("NO_MANAGER", lasting="true")
+    for timeout in (0, 0.2):
+        with pytest.raises(Unavailable) as raised:
+            connect(node.address).namespace("shop").lock("k", timeout=timeout).acquire()
+        assert raised.value.reason == "NO_MANAGER"
+
+
 def test_a_waiter_gets_a_lock_that_expires(shop, key):
     shop.put(key, "a dead holder", ttl=0.3)
     assert shop.lock(key, timeout=60).acquire().release()
@@ -116,13 +175,14 @@ def test_a_waiter_writes_again_only_after_the_removal_of_its_key(node, fake):
         return FollowResponse(records=[{"changes": [{"key": key, **change}]}])
 
     removal = {"components": [{"old": {"data": b"owner"}}]}
-    node.script.extend([TAKEN, [record(b"k", expires_at_ms=5), record(b"k2", **removal), hang]])
+    node.script.extend([*QUEUED, [record(b"k", expires_at_ms=5), record(b"k2", **removal), hang]])
     with pytest.raises(Unavailable, match="LOCK_TIMEOUT"):
         fake.lock("k", timeout=2).acquire()
-    assert operations(node) == ["put", "follow"]
-    assert (node.requests[1].after.version, node.requests[1].key_prefix) == (5, b"k")
+    assert operations(node) == ["put", "set_component", "ReadRequest", "FollowRequest", "remove_component"]
+    assert (node.requests[3].after.version, node.requests[3].key_prefix) == (7, b"k")
+    assert node.requests[1].ops[0].set_component.name == MINE
     for wake in ([record(b"k", **removal), hang], error("FORKED", cut="1.1"), lose_response):
-        node.script.extend([TAKEN, wake])
+        node.script.extend([*QUEUED, wake])
         assert fake.lock("k").acquire().release()
 
 
@@ -137,7 +197,7 @@ def test_a_refused_acquisition_is_released(node, fake):
     node.script.extend([lose_response, error("PERMISSION_DENIED")])
     with pytest.raises(Refused):
         fake.lock("k").acquire()
-    assert operations(node) == ["put", "put", "delete"]
+    assert operations(node) == ["put", "put", "remove_component"]
 
 
 def test_a_cancelled_acquisition_is_released(node):
@@ -162,7 +222,7 @@ def test_a_late_acquisition_counts_only_after_a_renewal(node, fake):
 
     node.script.extend([late, TAKEN])
     fake.lock("k", ttl=1).acquire()
-    assert operations(node)[:4] == ["put", "expire", "delete", "put"]
+    assert operations(node)[:4] == ["put", "expire", "remove_component", "put"]
 
 
 def test_a_lock_is_lost_without_responses_and_leaves_no_open_id(node, fake, pause):
@@ -217,32 +277,32 @@ def test_a_repeated_acquisition_is_in_sync(proxy, connect, key):
 def test_a_waiter_watches_if_it_may_not_follow(node, fake):
     change = {"changes": [{"key": b"k", "components": [{"old": {"data": b"owner"}}]}]}
     other_shard = [WatchResponse(gap={"shard": 1}), WatchResponse(change={"shard": 1, **change})]
-    node.script.extend([TAKEN, error("PERMISSION_DENIED"), [WatchResponse(change=change), hang]])
-    node.script.extend([TAKEN, [WatchResponse(gap={}), hang]])
-    node.script.extend([TAKEN, [WatchResponse(progress={}), *other_shard, hang]])
+    node.script.extend([*QUEUED, error("PERMISSION_DENIED"), [WatchResponse(change=change), hang]])
+    node.script.extend([TAKEN, HELD, [WatchResponse(gap={}), hang]])
+    node.script.extend([HELD, [WatchResponse(progress={}), *other_shard, hang]])
     with pytest.raises(Unavailable, match="LOCK_TIMEOUT"):
         fake.lock("k", timeout=2).acquire()
     kinds = [type(request).__name__.removesuffix("Request") for request in node.requests]
-    assert kinds == ["Execute", "Follow", "Watch", "Execute", "Watch", "Execute", "Watch"]
-    assert (node.requests[2].after[0].version, node.requests[2].prefix) == (5, b"k")
+    assert " ".join(kinds) == "Execute Execute Read Follow Watch Execute Read Watch Read Watch Execute"
+    assert (node.requests[4].after[0].version, node.requests[4].prefix) == (7, b"k")
 
 
 def test_a_waiter_that_is_not_woken_tries_again(node, fake, monkeypatch):
-    monkeypatch.setattr("understudy_client._locks.WAIT_SECONDS_MAX", 0.5)
-    node.script.extend([TAKEN, [FollowResponse(), hang]])
+    monkeypatch.setattr("understudy_client._lock_queue.WAIT_SECONDS_MAX", 0.5)
+    node.script.extend([*QUEUED, [FollowResponse(), hang]])
     assert fake.lock("k", timeout=20).acquire().held
 
 
 def test_suspended_time_counts(fake, monkeypatch):
     lock, later = fake.lock("k", ttl=600).acquire(), time.time() + 600
-    monkeypatch.setattr(time, "time", lambda: later)
+    monkeypatch.setattr("understudy_client._clock.wall", lambda: later)
     assert (lock.held, lock.lost.is_set()) == (False, True)
 
 
 def test_a_suspension_is_signalled_before_the_next_renewal(node, monkeypatch):
     with Client(node.address) as client:
         lock, later = client.namespace("shop").lock("k", ttl=600).acquire(), time.time() + 600
-        monkeypatch.setattr(time, "time", lambda: later)
+        monkeypatch.setattr("understudy_client._clock.wall", lambda: later)
         assert lock.lost.wait(60)
 
 
@@ -254,7 +314,7 @@ def test_a_refused_session_and_an_outage_at_the_release_are_no_errors(node, fake
 
 
 def test_closing_the_client_ends_a_wait(node):
-    node.script.extend([TAKEN, [FollowResponse(), hang]])
+    node.script.extend([*QUEUED, [FollowResponse(), hang]])
     with ThreadPoolExecutor() as threads, Client(node.address) as client:
         waiter = threads.submit(client.namespace("shop").lock("k").acquire)
         eventually(lambda: any(isinstance(request, FollowRequest) for request in node.requests))

@@ -239,7 +239,7 @@ def test_a_session_is_replaced_when_idle_or_far_ahead_of_an_open_request(monkeyp
     second = sessions.take()
     assert second.session is not first.session
     future = time.time() + _sessions.IDLE_SECONDS_MAX + 1
-    monkeypatch.setattr(time, "time", lambda: future)
+    monkeypatch.setattr("understudy_client._clock.wall", lambda: future)
     assert sessions.take().session is not second.session
 
 

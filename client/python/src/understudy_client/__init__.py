@@ -1,8 +1,8 @@
 """Client for Understudy, a replicated state store. `Client` blocks, and `AsyncClient` is for asyncio."""
 
-from ._asyncio import AsyncClient, AsyncNamespace, AsyncTransaction
+from ._asyncio import AsyncClient, AsyncNamespace, AsyncTransaction, AsyncTransactionHandle
 from ._asyncio_lock import AsyncLock
-from ._blocking import Client, Namespace, Transaction
+from ._blocking import Client, Namespace, Transaction, TransactionHandle
 from ._blocking_lock import Lock
 from ._copy import apply_event
 from ._cursor import Cursor
@@ -20,6 +20,7 @@ from ._errors import (
 )
 from ._events import Change, ComponentChange, Gap, Loaded, ObjectChange, Page, Progress, Reset, Undo
 from ._settings import Tls
+from ._transact import Transacted
 from ._updates import DELETE, KEEP, Modification
 from ._values import Object, Position, Written
 
@@ -30,6 +31,7 @@ __all__ = [
     "AsyncLock",
     "AsyncNamespace",
     "AsyncTransaction",
+    "AsyncTransactionHandle",
     "Change",
     "Client",
     "ComponentChange",
@@ -53,7 +55,9 @@ __all__ = [
     "Refused",
     "Reset",
     "Tls",
+    "Transacted",
     "Transaction",
+    "TransactionHandle",
     "Unavailable",
     "UnderstudyError",
     "Undo",

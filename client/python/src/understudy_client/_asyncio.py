@@ -1,9 +1,9 @@
 """The asyncio API, which has the same methods as the blocking API."""
 
-from collections.abc import AsyncGenerator, Iterable
-from typing import Literal, overload
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from typing import Literal, TypeVar, overload
 
-from . import _mirror, _namespaces, _reads, _streams, _updates, _writes
+from . import _mirror, _namespaces, _reads, _streams, _transact, _updates, _writes
 from ._asyncio_driver import AsyncioDriver
 from ._asyncio_lock import AsyncLock
 from ._builder import Builder
@@ -11,8 +11,11 @@ from ._core import Core, Scope
 from ._cursor import Cursor
 from ._events import Change, Gap, MirrorEvent, Progress, Undo
 from ._settings import Settings, Tls
+from ._transaction_run import Run
 from ._ttl import Ttl
 from ._values import Data, Object, Written
+
+T = TypeVar("T")
 
 
 class AsyncClient:
@@ -24,6 +27,8 @@ class AsyncClient:
 
     With `direct_routing`, a request goes straight to its shard's primary if the client can reach the address
     that this node advertises. Without it, the client connects only to `endpoints`.
+
+    `site` names the client's site. By default, a request counts for the site of the node that receives it.
     """
 
     def __init__(
@@ -36,9 +41,10 @@ class AsyncClient:
         token: str | None = None,
         cluster_id: str | None = None,
         direct_routing: bool = True,
+        site: str | None = None,
     ) -> None:
         self._core = Core(
-            Settings(endpoints, timeout, attempt_timeout, tls, token, cluster_id, direct_routing)
+            Settings(endpoints, timeout, attempt_timeout, tls, token, cluster_id, direct_routing, site)
         )
         self._driver = AsyncioDriver(self._core)
 
@@ -74,7 +80,7 @@ class AsyncClient:
         return await self._driver.run(_namespaces.delete(Scope(self._core, name, None), if_exists))
 
     async def close(self) -> None:
-        """Closes the connections, and ends all loops and renewals. Running calls finish their attempt."""
+        """Releases all locks, ends all loops, and disconnects. Running calls finish their attempt."""
         await self._driver.close()
 
     async def __aenter__(self) -> "AsyncClient":
@@ -201,14 +207,36 @@ class AsyncNamespace:
         and the expiry time stay, unless `ttl` sets a new one. It can also return `DELETE`, which deletes the
         object, or `KEEP`, which writes nothing and makes the result None. The function is called again if
         another client has changed the object meanwhile, so it should have no side effects.
+
+        The new value of a counter is an `int`. A value of the other kind than the stored one is refused.
         """
         return await self._driver.run(_updates.modify(self._scope, key, function, name, ttl))
+
+    async def transact(
+        self,
+        function: Callable[["AsyncTransactionHandle"], Awaitable[T] | T],
+        *,
+        idempotency_key: Data | None = None,
+        timeout: float | None = None,
+    ) -> _transact.Transacted[T]:
+        """Runs `function(handle)` as one transaction. The handle reads objects, and buffers writes.
+
+        The writes are committed if nothing that was read has changed. Otherwise the function runs again, so
+        it should have no side effects. Its result or exception counts only if its reads were consistent.
+        Of all calls with one `idempotency_key`, at most one takes effect, and the later ones get `duplicate`.
+        """
+        scope = self._scope if timeout is None else Scope(self._scope.core, self._scope.name, timeout)
+
+        def start(deadline: float) -> AsyncTransactionHandle:
+            return AsyncTransactionHandle(self._driver, scope, deadline)
+
+        return await self._driver.run(_transact.transact(scope, start, function, idempotency_key))
 
     def lock(self, key: Data, ttl: Ttl = 10, timeout: float | None = None) -> AsyncLock:
         """Returns a lock for `async with` or `acquire`. It needs a namespace in the mode `in_sync`.
 
         If the holder dies, the lock is free after `ttl`. `timeout` limits the wait in seconds: None waits for
-        ever, and 0 tries once. The lock is neither fair nor reentrant.
+        ever, and 0 tries once. The lock is not reentrant. Waiters get it in the order of their arrival.
         """
         return AsyncLock(self._driver, self._scope, key, ttl, timeout)
 
@@ -318,3 +346,19 @@ class AsyncTransaction(Builder):
     async def commit(self, *, idempotency_key: Data | None = None) -> Written:
         """Runs the transaction. A condition that does not hold is not an error; see `Written.applied`."""
         return await self._driver.run(_writes.commit(self._scope, self, idempotency_key))
+
+
+class AsyncTransactionHandle(Run):
+    """The argument of the function of `transact`. Reads include the writes that it has buffered."""
+
+    def __init__(self, driver: AsyncioDriver, scope: Scope, deadline: float) -> None:
+        super().__init__(scope, deadline)
+        self._driver = driver
+
+    async def get(self, key: Data) -> Object | None:
+        """Returns the object, or None if it is absent."""
+        return (await self.get_many([key]))[0]
+
+    async def get_many(self, keys: Iterable[Data]) -> list[Object | None]:
+        """Returns the objects in the order of the keys, with one request."""
+        return await self._driver.run(self._get_many(keys))

@@ -1,18 +1,33 @@
 """Runs plans with `grpc.aio`."""
 
 import asyncio
+import inspect
 import math
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
 
+from ._asyncio_timers import Timers, resolve
 from ._channels import NOT_CONNECTED, Pool, failure_of, header, headers_of, open_channel, stub
+from ._clock import monotonic
 from ._core import CLOSED, Core
-from ._effects import CLUSTER_HEADER, Background, Emit, Plan, Receive, Send, Sleep, Subscribe, Unsubscribe
+from ._effects import (
+    CLUSTER_HEADER,
+    Background,
+    Emit,
+    Invoke,
+    Plan,
+    Receive,
+    Send,
+    Sleep,
+    Subscribe,
+    Unsubscribe,
+)
 from ._errors import OutcomeUnknown
 from ._failure import STREAM_ENDED, STREAM_SILENT, Failure
+from ._locks import Hold
 from ._process import CROSSED_FORK, PerProcess, process_id
 from ._runtime import POLLER_WAIT_MAX
 
@@ -75,8 +90,12 @@ class _Streams:
 class _LoopState:
     """The connections of one event loop. A channel of `grpc.aio` works only in the loop that opened it."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, run: Callable[[Plan[bool]], Coroutine[Any, Any, bool]]) -> None:
+        self._run = run
         self.pool = Pool(grpc.aio, core)
+        self.timers = Timers()
+        # The locks that are held or awaited.
+        self.holds: set[Hold] = set()
         self.streams: set[_Streams] = set()
         self._background: set[asyncio.Task[None]] = set()
         self.lifetime = self._lifetime()
@@ -112,6 +131,11 @@ class _LoopState:
                 await connection.channel.close()
 
     async def close(self) -> None:
+        # If the cluster does not respond, the remaining locks expire.
+        for hold in self.holds.copy():
+            if not await self._run(hold.close()):
+                break
+        self.holds.clear()
         for task in self._background:
             task.cancel()
         await asyncio.gather(*self._background, return_exceptions=True)
@@ -123,6 +147,30 @@ class _LoopState:
         names = {task: getattr(task.get_coro(), "__name__", "") for task in asyncio.all_tasks()}
         if ending := [task for task, name in names.items() if name == "_handle_status_once_received"]:
             await asyncio.wait(ending, timeout=POLLER_WAIT_MAX)
+
+
+async def _invoke(effect: Invoke) -> tuple[Any, Exception | None]:
+    try:
+        value = effect.function(effect.argument)
+        return await value if inspect.isawaitable(value) else value, None
+    except Exception as error:
+        return None, error
+
+
+async def _finish(work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    """Completes the work, and only then raises a cancellation. anyio would cancel each `await` of it."""
+    task, cancellation = asyncio.create_task(work()), None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+        if task.cancelled():
+            # `asyncio.run` cancels all tasks at its end.
+            task = asyncio.create_task(work())
+    if cancellation is not None:
+        raise cancellation
+    return task.result()
 
 
 class AsyncioDriver:
@@ -166,9 +214,22 @@ class AsyncioDriver:
             if streams is not None:
                 await streams.close()
 
-    async def start_renewal(self, plan: Plan[None]) -> asyncio.Task[None]:
-        """Runs a plan in the background, until it ends, is cancelled, or the client is closed."""
-        return (await self._state()).start(self.run(plan))
+    async def give_up(self, hold: Hold, plan: Callable[[], Plan[T]]) -> T:
+        """Runs the plan that ends a hold, even if the caller is cancelled."""
+        try:
+            return await _finish(lambda: self.run(plan()))
+        finally:
+            (await self.state()).holds.discard(hold)
+
+    async def _sleep(self, effect: Sleep, timers: Timers) -> None:
+        turn, sleepers, woken = effect.turn, self._core.turns.get().sleepers, timers.loop.create_future()
+        try:
+            turn.wake = lambda: timers.call_from_any_thread(resolve, woken)
+            sleepers.add(turn)
+            if not turn.is_due and not self._core.closed:
+                await timers.wait(woken, monotonic() + effect.seconds)
+        finally:
+            sleepers.discard(turn)
 
     async def _step(self, effect: object, streams: _Streams | None) -> tuple[_Streams | None, Any]:
         """Performs an effect of a plan with these streams. Returns its new streams, and the result."""
@@ -181,18 +242,18 @@ class AsyncioDriver:
             await streams.close()
         if isinstance(effect, Unsubscribe):
             return None, None
-        return _Streams(self._core, effect, (await self._state()).streams), None
+        return _Streams(self._core, effect, (await self.state()).streams), None
 
     async def close(self) -> None:
-        self._core.closed = True
-        state = await self._state()
-        await state.close()
+        self._core.close()
+        state = await self.state()
+        await _finish(state.close)
         await state.lifetime.aclose()
 
-    async def _state(self) -> _LoopState:
+    async def state(self) -> _LoopState:
         loops, running = self._loops.get(), asyncio.get_running_loop()
         if running not in loops:
-            loops[running] = _LoopState(self._core)
+            loops[running] = _LoopState(self._core, self.run)
             await anext(loops[running].lifetime)
             for loop in list(loops):
                 if loop.is_closed() and (state := loops.pop(loop, None)):
@@ -202,12 +263,14 @@ class AsyncioDriver:
 
     async def _perform(self, effect: object) -> Any:
         if isinstance(effect, Sleep):
-            return await asyncio.sleep(effect.seconds)
+            return await self._sleep(effect, (await self.state()).timers)
+        if isinstance(effect, Invoke):
+            return await _invoke(effect)
         if isinstance(effect, Background):
-            state = await self._state()
+            state = await self.state()
             return state.start(state.call(effect))
         assert isinstance(effect, Send)
-        core, pool = self._core, (await self._state()).pool
+        core, pool = self._core, (await self.state()).pool
         connection, discard = pool.acquire(effect), False
         try:
             if effect.node and connection.channel.get_state() != grpc.ChannelConnectivity.READY:

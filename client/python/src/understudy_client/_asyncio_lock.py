@@ -30,13 +30,15 @@ class AsyncLock(LockBase):
         """Waits for the lock. At the timeout, raises `Unavailable` with the reason LOCK_TIMEOUT."""
         lost = asyncio.Event()
         hold = self._new_hold(lost.set)
+        state = await self._driver.state()
         try:
+            state.holds.add(hold)
             await self._driver.run(hold.acquire(self._timeout))
-            self._renewal = await self._driver.start_renewal(hold.renew())
+            self._renewal = state.start(self._driver.run(hold.renew()))
             # If the client is closed before the task starts, only this check sets the event.
             self._renewal.add_done_callback(lambda task: hold.is_held())
         except (Exception, asyncio.CancelledError):
-            await self._driver.run(hold.abandon())
+            await self._driver.give_up(hold, hold.abandon)
             raise
         self._hold, self._lost = hold, lost
         return self
@@ -48,7 +50,7 @@ class AsyncLock(LockBase):
             return False
         was_held = hold.mark_released()
         renewal.cancel()
-        return await self._driver.run(hold.release(was_held))
+        return await self._driver.give_up(hold, lambda: hold.release(was_held))
 
     async def __aenter__(self) -> "AsyncLock":
         return await self.acquire()

@@ -1,10 +1,10 @@
 # Generated from _asyncio.py by generate_blocking.py. Do not edit.
 """The blocking API."""
 
-from collections.abc import Generator, Iterable
-from typing import Literal, overload
+from collections.abc import Callable, Generator, Iterable
+from typing import Literal, TypeVar, overload
 
-from . import _mirror, _namespaces, _reads, _streams, _updates, _writes
+from . import _mirror, _namespaces, _reads, _streams, _transact, _updates, _writes
 from ._blocking_driver import BlockingDriver
 from ._blocking_lock import Lock
 from ._builder import Builder
@@ -12,8 +12,11 @@ from ._core import Core, Scope
 from ._cursor import Cursor
 from ._events import Change, Gap, MirrorEvent, Progress, Undo
 from ._settings import Settings, Tls
+from ._transaction_run import Run
 from ._ttl import Ttl
 from ._values import Data, Object, Written
+
+T = TypeVar("T")
 
 
 class Client:
@@ -25,6 +28,8 @@ class Client:
 
     With `direct_routing`, a request goes straight to its shard's primary if the client can reach the address
     that this node advertises. Without it, the client connects only to `endpoints`.
+
+    `site` names the client's site. By default, a request counts for the site of the node that receives it.
     """
 
     def __init__(
@@ -37,9 +42,10 @@ class Client:
         token: str | None = None,
         cluster_id: str | None = None,
         direct_routing: bool = True,
+        site: str | None = None,
     ) -> None:
         self._core = Core(
-            Settings(endpoints, timeout, attempt_timeout, tls, token, cluster_id, direct_routing)
+            Settings(endpoints, timeout, attempt_timeout, tls, token, cluster_id, direct_routing, site)
         )
         self._driver = BlockingDriver(self._core)
 
@@ -75,7 +81,7 @@ class Client:
         return self._driver.run(_namespaces.delete(Scope(self._core, name, None), if_exists))
 
     def close(self) -> None:
-        """Closes the connections, and ends all loops and renewals. Running calls finish their attempt."""
+        """Releases all locks, ends all loops, and disconnects. Running calls finish their attempt."""
         self._driver.close()
 
     def __enter__(self) -> "Client":
@@ -200,14 +206,36 @@ class Namespace:
         and the expiry time stay, unless `ttl` sets a new one. It can also return `DELETE`, which deletes the
         object, or `KEEP`, which writes nothing and makes the result None. The function is called again if
         another client has changed the object meanwhile, so it should have no side effects.
+
+        The new value of a counter is an `int`. A value of the other kind than the stored one is refused.
         """
         return self._driver.run(_updates.modify(self._scope, key, function, name, ttl))
+
+    def transact(
+        self,
+        function: Callable[["TransactionHandle"], T],
+        *,
+        idempotency_key: Data | None = None,
+        timeout: float | None = None,
+    ) -> _transact.Transacted[T]:
+        """Runs `function(handle)` as one transaction. The handle reads objects, and buffers writes.
+
+        The writes are committed if nothing that was read has changed. Otherwise the function runs again, so
+        it should have no side effects. Its result or exception counts only if its reads were consistent.
+        Of all calls with one `idempotency_key`, at most one takes effect, and the later ones get `duplicate`.
+        """
+        scope = self._scope if timeout is None else Scope(self._scope.core, self._scope.name, timeout)
+
+        def start(deadline: float) -> TransactionHandle:
+            return TransactionHandle(self._driver, scope, deadline)
+
+        return self._driver.run(_transact.transact(scope, start, function, idempotency_key))
 
     def lock(self, key: Data, ttl: Ttl = 10, timeout: float | None = None) -> Lock:
         """Returns a lock for `with` or `acquire`. It needs a namespace in the mode `in_sync`.
 
         If the holder dies, the lock is free after `ttl`. `timeout` limits the wait in seconds: None waits for
-        ever, and 0 tries once. The lock is neither fair nor reentrant.
+        ever, and 0 tries once. The lock is not reentrant. Waiters get it in the order of their arrival.
         """
         return Lock(self._driver, self._scope, key, ttl, timeout)
 
@@ -317,3 +345,19 @@ class Transaction(Builder):
     def commit(self, *, idempotency_key: Data | None = None) -> Written:
         """Runs the transaction. A condition that does not hold is not an error; see `Written.applied`."""
         return self._driver.run(_writes.commit(self._scope, self, idempotency_key))
+
+
+class TransactionHandle(Run):
+    """The argument of the function of `transact`. Reads include the writes that it has buffered."""
+
+    def __init__(self, driver: BlockingDriver, scope: Scope, deadline: float) -> None:
+        super().__init__(scope, deadline)
+        self._driver = driver
+
+    def get(self, key: Data) -> Object | None:
+        """Returns the object, or None if it is absent."""
+        return (self.get_many([key]))[0]
+
+    def get_many(self, keys: Iterable[Data]) -> list[Object | None]:
+        """Returns the objects in the order of the keys, with one request."""
+        return self._driver.run(self._get_many(keys))

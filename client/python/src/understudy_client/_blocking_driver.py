@@ -1,9 +1,9 @@
 """Runs plans with blocking gRPC calls."""
 
+import inspect
 import queue
 import sys
 import threading
-import time
 from collections.abc import Callable, Generator
 from typing import Any, TypeVar
 
@@ -12,13 +12,28 @@ import grpc
 from . import _background
 from ._channels import NOT_CONNECTED, Pool, failure_of, header, open_channel, stub
 from ._core import CLOSED, Core
-from ._effects import CLUSTER_HEADER, Background, Emit, Plan, Receive, Send, Sleep, Subscribe, Unsubscribe
+from ._effects import (
+    CLUSTER_HEADER,
+    Background,
+    Emit,
+    Invoke,
+    Plan,
+    Receive,
+    Send,
+    Sleep,
+    Subscribe,
+    Unsubscribe,
+)
 from ._errors import OutcomeUnknown
 from ._failure import STREAM_ENDED, STREAM_SILENT
+from ._locks import Hold
 from ._process import CROSSED_FORK, PerProcess, process_id
 from ._runtime import check_streams_work
 
 T = TypeVar("T")
+
+# The release of a lock starts again after this many interruptions at most.
+INTERRUPTIONS_MAX = 3
 
 
 class _Streams:
@@ -74,11 +89,24 @@ def _is_connected(channel: Any) -> bool:
     return check is not None and bool(check(False) == grpc.ChannelConnectivity.READY.value[0])
 
 
+def _invoke(effect: Invoke) -> tuple[Any, Exception | None]:
+    try:
+        value = effect.function(effect.argument)
+    except Exception as error:
+        return None, error
+    if inspect.iscoroutine(value):
+        value.close()
+        raise TypeError("the function is a coroutine function, which needs an AsyncClient")
+    return value, None
+
+
 class BlockingDriver:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._pool = PerProcess(lambda: Pool(grpc, core))
         self._streams: PerProcess[set[_Streams]] = PerProcess(set)
+        # The locks that are held or awaited.
+        self.holds: PerProcess[set[Hold]] = PerProcess(set)
 
     def run(self, plan: Plan[T]) -> T:
         """Runs a plan that returns one result."""
@@ -116,19 +144,49 @@ class BlockingDriver:
                 else:
                     result = self._perform(effect)
         finally:
+            plan.close()
             self._close_streams(streams)
 
     def start_renewal(self, plan: Plan[None], on_cancel: Callable[[], object]) -> _background.Renewal:
         """Runs a plan in the background, until it ends, is cancelled, or the client is closed."""
         return _background.Renewal(self._pool.get(), plan, self._perform, on_cancel)
 
+    def give_up(self, hold: Hold, plan: Callable[[], Plan[T]]) -> T:
+        """Runs the plan that ends a hold. An interruption is raised only after the plan has run again."""
+        try:
+            return self._insist(plan, INTERRUPTIONS_MAX)
+        finally:
+            self.holds.get().discard(hold)
+
     def close(self) -> None:
-        self._core.closed = True
-        _background.stop(self._pool.get())
-        for channel in self._pool.get().drain():
-            channel.close()
-        for streams in self._streams.get().copy():
-            self._close_streams(streams)
+        self._core.close()
+        try:
+            # If the cluster does not respond, the remaining locks expire.
+            all(self.give_up(hold, hold.close) for hold in self.holds.get().copy())
+        finally:
+            _background.stop(self._pool.get())
+            for channel in self._pool.get().drain():
+                channel.close()
+            for streams in self._streams.get().copy():
+                self._close_streams(streams)
+
+    def _insist(self, plan: Callable[[], Plan[T]], repetitions: int) -> T:
+        try:
+            return self.run(plan())
+        except BaseException:
+            if repetitions:
+                self._insist(plan, repetitions - 1)
+            raise
+
+    def _sleep(self, effect: Sleep) -> None:
+        turn, sleepers, woken = effect.turn, self._core.turns.get().sleepers, threading.Event()
+        try:
+            turn.wake = woken.set
+            sleepers.add(turn)
+            if not turn.is_due and not self._core.closed:
+                woken.wait(None if effect.seconds > threading.TIMEOUT_MAX else effect.seconds)
+        finally:
+            sleepers.discard(turn)
 
     def _close_streams(self, streams: _Streams | None) -> None:
         if streams is not None:
@@ -137,7 +195,9 @@ class BlockingDriver:
 
     def _perform(self, effect: object) -> Any:
         if isinstance(effect, Sleep):
-            return time.sleep(effect.seconds)
+            return self._sleep(effect)
+        if isinstance(effect, Invoke):
+            return _invoke(effect)
         if isinstance(effect, Background):
             return _background.start(self._pool.get(), effect)
         assert isinstance(effect, Send)

@@ -34,12 +34,14 @@ class Lock(LockBase):
         lost = threading.Event()
         hold = self._new_hold(lost.set)
         try:
+            self._driver.holds.get().add(hold)
             self._driver.run(hold.acquire(self._timeout))
             self._renewal = self._driver.start_renewal(hold.renew(), on_cancel=hold.is_held)
+            self._hold, self._lost = hold, lost
         except BaseException:
-            self._driver.run(hold.abandon())
+            hold.mark_released()
+            self._driver.give_up(hold, hold.abandon)
             raise
-        self._hold, self._lost = hold, lost
         return self
 
     def release(self) -> bool:
@@ -49,7 +51,7 @@ class Lock(LockBase):
             return False
         was_held = hold.mark_released()
         renewal.cancel()
-        return self._driver.run(hold.release(was_held))
+        return self._driver.give_up(hold, lambda: hold.release(was_held))
 
     def __enter__(self) -> "Lock":
         return self.acquire()

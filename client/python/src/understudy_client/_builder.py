@@ -4,51 +4,18 @@ from typing import Any, TypeVar
 
 from ._generated import objects_pb2
 from ._ttl import Ttl, to_ttl_ms
-from ._values import Data, Position, to_bytes, to_counter, to_pair
+from ._values import Data, Object, Position, to_bytes, to_counter, to_pair
 
-Self = TypeVar("Self", bound="Builder")
+Self = TypeVar("Self", bound="Operations")
 
 
-class Builder:
-    """Conditions and operations of one atomic write. The operations run only if all conditions hold.
-
-    The keys must be in one shard, unless the namespace has the setting `--transactions`.
-    The argument `name` selects a component. The default is the object's plain value.
-    """
+class Operations:
+    """The operations of one atomic write. `name` selects a component, and the default is the plain value."""
 
     def __init__(self) -> None:
         self._request = objects_pb2.ExecuteRequest()
         # An argument `ttl` adds an operation to the request. The caller sees no result at these indexes.
         self._implied: set[int] = set()
-
-    def if_absent(self: Self, key: Data) -> Self:
-        """Requires that the object does not exist."""
-        return self._condition(key, absent=True)
-
-    def if_present(self: Self, key: Data) -> Self:
-        """Requires that the object exists."""
-        return self._condition(key, absent=False)
-
-    def if_position(self: Self, key: Data, position: Position) -> Self:
-        """Requires that the object's last write has this position."""
-        return self._condition(key, pair=to_pair(position))
-
-    def if_value(self: Self, key: Data, value: Data | int, *, name: Data = "") -> Self:
-        """Requires that the component has these bytes, or is a counter with this value."""
-        expected: dict[str, int | bytes]
-        if isinstance(value, int):
-            expected = {"counter": to_counter("value", value)}
-        else:
-            expected = {"data": to_bytes("value", value)}
-        return self._condition(key, component={"name": to_bytes("name", name), "value": expected})
-
-    def if_at_least(self: Self, key: Data, bound: int, *, name: Data = "") -> Self:
-        """Requires that the counter is at least `bound`. An absent counter is 0."""
-        return self._condition(key, at_least=_bound(name, bound))
-
-    def if_at_most(self: Self, key: Data, bound: int, *, name: Data = "") -> Self:
-        """Requires that the counter is at most `bound`. An absent counter is 0."""
-        return self._condition(key, at_most=_bound(name, bound))
 
     def put(self: Self, key: Data, value: Data, *, name: Data | None = None, ttl: Ttl | None = None) -> Self:
         """Replaces the object, or only the named component. The result is whether it existed.
@@ -90,10 +57,6 @@ class Builder:
         """Appends to the bytes of a component. The result is the new length."""
         return self._operation("append", key, name=to_bytes("name", name), data=to_bytes("data", data))
 
-    def get(self: Self, key: Data) -> Self:
-        """Reads the object after the earlier operations. The result is an `Object` or None."""
-        return self._operation("get", key)
-
     def _condition(self: Self, key: Data, **kind: Any) -> Self:
         self._request.preconditions.add(key=to_bytes("key", key), **kind)
         return self
@@ -106,6 +69,49 @@ class Builder:
             self._implied.add(len(self._request.ops))
             self._request.ops.add(expire={"key": key, "after_ms": after_ms, "only_if_unset": kind == "add"})
         return self
+
+
+class Builder(Operations):
+    """Conditions and operations of one atomic write. The operations run only if all conditions hold.
+
+    The keys must be in one shard, unless the namespace has the setting `--transactions`.
+    """
+
+    def if_absent(self: Self, key: Data) -> Self:
+        """Requires that the object does not exist."""
+        return self._condition(key, absent=True)
+
+    def if_present(self: Self, key: Data) -> Self:
+        """Requires that the object exists."""
+        return self._condition(key, absent=False)
+
+    def if_position(self: Self, key: Data, position: Position) -> Self:
+        """Requires that the object's last write has this position."""
+        return self._condition(key, pair=to_pair(position))
+
+    def if_value(self: Self, key: Data, value: Data | int, *, name: Data = "") -> Self:
+        """Requires that the component has these bytes, or is a counter with this value."""
+        expected: dict[str, int | bytes]
+        if isinstance(value, int):
+            expected = {"counter": to_counter("value", value)}
+        else:
+            expected = {"data": to_bytes("value", value)}
+        return self._condition(key, component={"name": to_bytes("name", name), "value": expected})
+
+    def if_at_least(self: Self, key: Data, bound: int, *, name: Data = "") -> Self:
+        """Requires that the counter is at least `bound`. An absent counter is 0."""
+        return self._condition(key, at_least=_bound(name, bound))
+
+    def if_at_most(self: Self, key: Data, bound: int, *, name: Data = "") -> Self:
+        """Requires that the counter is at most `bound`. An absent counter is 0."""
+        return self._condition(key, at_most=_bound(name, bound))
+
+    def get(self: Self, key: Data) -> Self:
+        """Reads the object after the earlier operations. The result is an `Object` or None."""
+        return self._operation("get", key)
+
+    def _if_unchanged(self: Self, key: Data, found: Object | None) -> Self:
+        return self._condition(key, **({"pair": to_pair(found.position)} if found else {"absent": True}))
 
 
 def _bound(name: Data, bound: int) -> dict[str, bytes | int]:

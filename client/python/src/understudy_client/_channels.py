@@ -2,7 +2,6 @@
 
 import math
 import threading
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -11,6 +10,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from . import _runtime
+from ._clock import monotonic
 from ._core import Core
 from ._effects import MISMATCH_HEADER, Method, Send
 from ._failure import Failure
@@ -100,7 +100,7 @@ class Pool:
                 channel = open_channel(self._api, self._core, send.address)
                 connection = self._connections[key] = Connection(key, channel)
             connection.calls += 1
-            connection.used_at = time.monotonic()
+            connection.used_at = monotonic()
             return connection
 
     def should_discard(self, connection: Connection, error: Any, failure: Failure) -> bool:
@@ -116,7 +116,7 @@ class Pool:
             # gRPC would reconnect to an advertised address on its own, without a probe.
             return not failure.reason
         with self._lock:
-            now, is_current = time.monotonic(), self._connections.get(connection.key) is connection
+            now, is_current = monotonic(), self._connections.get(connection.key) is connection
             due, pause = self._retirements.get(address, (-math.inf, 0.0))
             if not failure.is_about_node or not is_current or now < due:
                 return False
@@ -136,7 +136,7 @@ class Pool:
 
     def drain_idle(self) -> list[Any]:
         """Removes the unused channels to advertised addresses. The caller has to close them."""
-        oldest = time.monotonic() - IDLE_SECONDS_MAX
+        oldest = monotonic() - IDLE_SECONDS_MAX
         with self._lock:
             idle = [
                 key

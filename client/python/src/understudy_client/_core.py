@@ -1,11 +1,11 @@
 """The state that all calls of a client share, and the loop that retries a request."""
 
 import random
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from ._clock import monotonic
 from ._effects import CLUSTER_HEADER, Method, Plan, Send, Sleep
 from ._errors import OutcomeExpired, OutcomeUnknown, Refused, Unavailable, UnderstudyError
 from ._failure import ENDS_SESSION, Failure
@@ -14,6 +14,7 @@ from ._process import PerProcess
 from ._routes import Routes
 from ._sessions import Sessions
 from ._settings import Settings, check_timeout
+from ._turns import Turn, Turns
 
 BACKOFF_FIRST = 0.01
 BACKOFF_MAX = 0.5
@@ -21,6 +22,9 @@ BACKOFF_MAX = 0.5
 RETRY_SECONDS_MIN = 0.1
 MESSAGE_BYTES_MAX = 5 * 1024 * 1024
 CLOSED = Failure("CANCELLED", "the client is closed")
+CROWDED = Failure(
+    "RESOURCE_EXHAUSTED", "the client had too many calls in flight until the timeout", "OVERLOADED"
+)
 
 
 class Rotation:
@@ -50,11 +54,18 @@ class Core:
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.sessions = PerProcess(Sessions)
+        self.turns = PerProcess(Turns)
         self.cluster_id = settings.cluster_id
         self.closed = False
         self.routes = Routes()
         # A random start spreads clients over the nodes.
         self.endpoints = Rotation(settings.addresses, random.choice(settings.addresses))
+
+    def close(self) -> None:
+        self.closed = True
+        for turn in self.turns.get().sleepers.copy():
+            if (wake := turn.wake) is not None:
+                wake()
 
     def headers(self) -> tuple[tuple[str, str], ...]:
         token = self.settings.token
@@ -75,7 +86,7 @@ class Scope:
         self.route: tuple[RouteResponse, float] | None = None
 
     def deadline(self) -> float:
-        return time.monotonic() + self.timeout
+        return monotonic() + self.timeout
 
 
 @dataclass
@@ -85,6 +96,8 @@ class Attempts:
     may_have_run: bool
     # The reasons that the servers store as the outcome of the request id, and that cover all attempts.
     stored_refusals: tuple[str, ...] = ()
+    # The renewal or release of a lock waits for no other call, and is sent even if the client is closed.
+    is_urgent: bool = False
 
     def is_unknown_after(self, last: Failure) -> bool:
         is_stored = last.reason in self.stored_refusals and not last.may_have_run
@@ -107,14 +120,42 @@ def call(
     If the method is `optional`, the result is None as soon as one server does not implement it.
     `servers` replaces the endpoints. `on_refusal` runs after each temporary error from a server.
     """
-    check_size(request)
+    turns, turn, size = core.turns.get(), Turn(), checked_size(request)
+    try:
+        turns.enter_flight(turn, size)
+        if not turn.is_due:
+            yield from wait_for_room(core, turn, deadline, write)
+        return (yield from retry(core, method, request, deadline, write, 0, optional, servers, on_refusal))
+    finally:
+        turns.leave_flight(turn, size)
+
+
+def wait_for_room(core: Core, turn: Turn, deadline: float, write: Attempts | None) -> Plan[None]:
+    if write is None or not write.is_urgent:
+        yield Sleep(deadline - monotonic() - RETRY_SECONDS_MIN, turn)
+        if not turn.is_due:
+            raise error_for(CLOSED if core.closed else CROWDED, write)
+
+
+def retry(
+    core: Core,
+    method: Method,
+    request: Any,
+    deadline: float,
+    write: Attempts | None,
+    batch_bytes: int,
+    optional: bool = False,
+    servers: Rotation | None = None,
+    on_refusal: Callable[[], Plan[None]] | None = None,
+) -> Plan[Any]:
+    """Makes the attempts of a `call`."""
     servers = servers or core.endpoints
     address, attempt_timeout = servers.address, core.settings.attempt_timeout
     last, last_address, failures = CLOSED, address, 0
     unimplemented = set()
-    while not core.closed:
-        timeout = min(attempt_timeout, max(deadline - time.monotonic(), RETRY_SECONDS_MIN))
-        response = yield attempt(address, method, request, timeout)
+    while not core.closed or (write is not None and write.is_urgent and failures < len(servers.addresses)):
+        timeout = min(attempt_timeout, max(deadline - monotonic(), RETRY_SECONDS_MIN))
+        response = yield attempt(address, method, request, timeout, 0, batch_bytes)
         if not isinstance(response, Failure):
             return response
         if optional and response.code == "UNIMPLEMENTED":
@@ -143,23 +184,25 @@ def call(
         failures += 1
         address = servers.address_after(address)
         pause = servers.backoff(failures)
-        if deadline - time.monotonic() < pause + RETRY_SECONDS_MIN:
+        if deadline - monotonic() < pause + RETRY_SECONDS_MIN:
             break
         if pause:
             yield Sleep(pause)
     raise error_for(last, write)
 
 
-def check_size(request: Any) -> None:
-    if request.ByteSize() > MESSAGE_BYTES_MAX:
+def checked_size(request: Any) -> int:
+    size: int = request.ByteSize()
+    if size > MESSAGE_BYTES_MAX:
         raise Refused(f"TOO_LARGE: the request has more than {MESSAGE_BYTES_MAX} bytes", "TOO_LARGE")
+    return size
 
 
-def attempt(address: str, method: Method, request: Any, timeout: float, node: int = 0) -> Send:
+def attempt(address: str, method: Method, request: Any, timeout: float, node: int, batch_bytes: int) -> Send:
     if hasattr(request, "deadline_ms"):
         # The server's deadline is earlier, so that its error arrives and says whether the write ran.
         request.deadline_ms = max(1, int(timeout * 800))
-    return Send(address, method, request, timeout, node)
+    return Send(address, method, request, timeout, node, batch_bytes)
 
 
 def error_for(last: Failure, write: Attempts | None) -> UnderstudyError:

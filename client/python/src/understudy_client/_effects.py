@@ -6,13 +6,14 @@ sends its result into the plan.
 
 import math
 from collections.abc import Callable, Generator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from ._generated import cluster_pb2, naming_pb2, objects_pb2, request_log_pb2
+from ._turns import Turn
 
 CLUSTER_HEADER = "understudy-cluster-id"
 MEMBER_HEADER = "understudy-member-id"
@@ -38,12 +39,14 @@ DELETE_NAMESPACE = Method("/understudy.v1.Cluster/DeleteNamespace", cluster_pb2.
 HEALTH = Method("/grpc.health.v1.Health/Check", Empty)
 
 
-@dataclass
+@dataclass(slots=True)
 class Send:
     """Makes one unary call. The result is the response or a `Failure`.
 
     `node` is the id of the node that advertises the address, or 0 for an endpoint. A call to a node uses
     only a connection that is already open, and otherwise fails without being sent.
+
+    If `batch_bytes` is not 0, it is the request's size, and the request may share a message with others.
     """
 
     address: str
@@ -51,6 +54,7 @@ class Send:
     request: Message
     timeout: float
     node: int = 0
+    batch_bytes: int = 0
 
 
 @dataclass
@@ -68,9 +72,18 @@ class Background:
 
 @dataclass
 class Sleep:
-    """Pauses the plan."""
+    """Pauses the plan. The pause ends early if the turn is due, or the client is closed."""
 
     seconds: float
+    turn: Turn = field(default_factory=Turn)
+
+
+@dataclass
+class Invoke:
+    """Calls a function of the application. The result is its value and None, or None and its exception."""
+
+    function: Callable[[Any], Any]
+    argument: Any
 
 
 @dataclass
@@ -104,4 +117,4 @@ class Emit:
 
 
 T = TypeVar("T")
-Plan = Generator[Send | Background | Sleep | Subscribe | Unsubscribe | Receive | Emit, Any, T]
+Plan = Generator[Send | Background | Sleep | Invoke | Subscribe | Unsubscribe | Receive | Emit, Any, T]

@@ -12,6 +12,14 @@ class UnderstudyError(Exception):
         self.reason = reason
         self.metadata = dict(metadata or {})
 
+    @property
+    def first_applied(self) -> bool | None:
+        """With the reason REQUEST_ID_REUSED, whether the first write under the key took effect.
+
+        It is None if the server does not know or does not say.
+        """
+        return {"yes": True, "no": False}.get(self.metadata.get("first_applied", ""))
+
 
 class NotApplied(UnderstudyError):
     """The call has changed nothing, and never will."""
@@ -33,7 +41,7 @@ class OperationFailed(NotApplied):
 
 
 class UpdaterFailed(UnderstudyError):
-    """The function of `update` or `modify` raised `OutcomeUnknown`, which is this exception's `__cause__`.
+    """The function of `modify`, `update` or `transact` raised `OutcomeUnknown`, which is the `__cause__`.
 
     The update has not been applied, but the function's own write may have run.
     """

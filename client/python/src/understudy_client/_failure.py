@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-_ABOUT_REQUEST = {"FIELD_INVALID", "TOO_LARGE", "CROSS_SHARD", "REQUEST_ID_REUSED", "CLIENT_ID_REFUSED"}
+ABOUT_REQUEST = {"FIELD_INVALID", "TOO_LARGE", "CROSS_SHARD", "REQUEST_ID_REUSED", "CLIENT_ID_REFUSED"}
 ENDS_SESSION = {"REQUEST_EXPIRED", "CLIENT_ID_REFUSED"}
 _FINAL = {
-    *_ABOUT_REQUEST,
+    *ABOUT_REQUEST,
     *ENDS_SESSION,
     "NAMESPACE_UNKNOWN",
     "NOT_FOUND",
@@ -65,7 +65,7 @@ class Failure:
     def covers_all_attempts(self) -> bool:
         """Whether the error proves that no attempt of the request has run."""
         is_certain = self.metadata.get("applied") == "no" and "attempt" not in self.metadata
-        return is_certain and self.reason in _ABOUT_REQUEST
+        return is_certain and self.reason in ABOUT_REQUEST
 
     @property
     def ends_call(self) -> bool:

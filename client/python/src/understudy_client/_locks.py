@@ -1,25 +1,22 @@
 """The plans of a lock. The lock is an object with a time to live, whose plain value names the owner."""
 
-import contextlib
 import math
 import os
 import random
-import time
 from collections.abc import Callable
 
-from . import _reads
+from . import _clock
 from ._builder import Builder
+from ._clock import monotonic
 from ._core import BACKOFF_MAX, CLOSED, RETRY_SECONDS_MIN, Scope, error_for
 from ._cursor import START
-from ._effects import Plan, Sleep, Unsubscribe
-from ._errors import OutcomeUnknown, Refused, Unavailable, UnderstudyError
+from ._effects import Plan, Sleep
+from ._errors import OperationFailed, OutcomeUnknown, Refused, Unavailable, UnderstudyError
 from ._failure import ENDS_SESSION, Failure
-from ._generated.types_pb2 import LogRecord
+from ._lock_queue import Step, Waiter
 from ._process import process_id
-from ._shard_log import ShardLog
-from ._sharding import shard_of
-from ._streams import WITHOUT_EFFECT, Reconnects
 from ._ttl import Ttl, to_ttl_ms
+from ._turns import Turn
 from ._values import Data, Position, Written, to_bytes
 from ._writes import Write
 
@@ -29,14 +26,16 @@ HELD_SHARE = 0.9
 RENEWAL_SHARE = 1 / 3
 # Timers stop while the machine is suspended, so the holder reads the wall clock this often.
 CLOCK_CHECK_SECONDS = 1.0
-# A waiter tries again after this time even without a removal, because its node may be frozen behind a proxy.
-WAIT_SECONDS_MAX = 30
+# After a release, the first waiter has this time to take the lock. If it is dead, the object expires.
+HAND_OVER_SECONDS = 1.0
+# A call that runs out of time this soon after another holder was seen is no sign of an outage.
+BLOCKED_SECONDS = 1.0
 
 
 def _start_stopwatch() -> Callable[[], float]:
     """The monotonic clock stops while the machine is suspended, so the wall clock counts too."""
-    monotonic, wall = time.monotonic(), time.time()
-    return lambda: max(time.monotonic() - monotonic, time.time() - wall)
+    start, wall_start = monotonic(), _clock.wall()
+    return lambda: max(monotonic() - start, _clock.wall() - wall_start)
 
 
 class Hold:
@@ -52,11 +51,16 @@ class Hold:
         self._ttl = ttl
         self._on_lost = on_lost
         self._process = process_id()
-        self._log = ShardLog(scope, key)
         # Returns the time since the first attempt of the last successful acquisition or renewal.
         self._age: Callable[[], float] = lambda: math.inf
         # Whether the object may exist with this owner.
         self._may_be_stored = False
+        self._waiter: Waiter | None = None
+        # Whether the object may have the waiter's component.
+        self._may_be_queued = False
+        # The waiters of one client take turns, so that only the first one follows the log.
+        self._turn = Turn()
+        self._line = "lock", scope.name, key
         self._write: Write | None = None
 
     def is_held(self) -> bool:
@@ -68,30 +72,30 @@ class Hold:
 
     def acquire(self, timeout: float | None) -> Plan[None]:
         """If this plan fails or is interrupted, the caller has to run `abandon`."""
-        core, reconnects = self._scope.core, Reconnects(self._scope)
-        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        core, turns = self._scope.core, self._scope.core.turns.get()
+        deadline = monotonic() + (math.inf if timeout is None else timeout)
         # A short timeout limits the wait for another holder, but leaves time for the first write.
         first_try = self._scope.timeout if timeout == 0 else core.settings.attempt_timeout
-        calls_deadline = max(deadline, time.monotonic() + first_try)
-        while True:
-            cause = None
-            try:
-                written = yield from self._try_acquire(calls_deadline)
-                if written is None:
-                    return
-                if not written.applied and time.monotonic() < deadline:
-                    yield from self._wait_for_removal(written.position, deadline, reconnects)
-            except UnderstudyError as error:
+        calls_deadline = max(deadline, monotonic() + first_try)
+        try:
+            while True:
+                cause = None
+                try:
+                    if (yield from self._contend(deadline, calls_deadline)):
+                        return
+                except UnderstudyError as error:
+                    if _is_final(error) and not core.closed:
+                        raise Refused(str(error), error.reason, error.metadata) from None
+                    cause = error
+                    yield from self._disown()
+                    yield _pause(deadline)
                 if core.closed:
-                    raise error_for(CLOSED, None) from None
-                if _is_final(error):
-                    raise Refused(str(error), error.reason, error.metadata) from None
-                cause, reconnects = error, Reconnects(self._scope)
-                yield from self.abandon()
-                yield _pause(deadline)
-            if time.monotonic() >= deadline:
-                message = f"LOCK_TIMEOUT: the lock {self._key!r} was not acquired within {timeout} s"
-                raise Unavailable(message, "LOCK_TIMEOUT", {"applied": "no"}) from cause
+                    raise error_for(CLOSED, None)
+                if monotonic() >= deadline:
+                    raise self._timeout_error(timeout, cause) from cause
+        finally:
+            if self._waiter is not None:
+                turns.leave_line(self._line, self._turn, self._waiter.ticket)
 
     def renew(self) -> Plan[None]:
         """Renews the lock until it is released or lost."""
@@ -115,28 +119,94 @@ class Hold:
         self.is_released = True
         return was_held
 
-    def release(self, was_held: bool) -> Plan[bool]:
-        if not (yield from self.abandon()) and was_held:
+    def close(self) -> Plan[bool]:
+        """Like `abandon`, when the client closes. A holder learns of the loss before another can begin."""
+        if self.token != START and not self.is_released:
             self._lose()
+        return self.abandon()
+
+    def release(self, was_held: bool) -> Plan[bool]:
+        if (yield from self._disown()) is False and was_held:
+            self._lose()
+        yield from self.abandon()
         return was_held and not self.is_lost
 
     def abandon(self) -> Plan[bool]:
-        """Tries to delete the object. The result is False if it had another owner, or none."""
+        """Tries to remove the owner and the waiter. The result is False if the cluster did not respond.
+
+        If this plan is interrupted, it can run again.
+        """
+        has_responded = (yield from self._disown()) is not None
+        if self._may_be_queued and self._waiter is not None and self._process == process_id():
+            removal = Builder().delete(self._key, name=self._waiter.name)
+            has_responded = has_responded and (yield from self._clean_up(removal)) is not None
+            self._may_be_queued = False
+        return has_responded
+
+    def _disown(self) -> Plan[bool | None]:
+        """The result is False if the lock had another owner or none, and None without a response."""
         if self._process != process_id() or not self._may_be_stored:
             return False
+        removal = self._if_owned().delete(self._key, name="").expire(self._key, HAND_OVER_SECONDS)
+        applied = yield from self._clean_up(removal)
         self._may_be_stored = False
+        return applied
+
+    def _clean_up(self, builder: Builder) -> Plan[bool | None]:
         if self._write is not None:
             self._write.release_id()
         # The object expires by itself, so a longer attempt would gain little.
-        deadline = time.monotonic() + min(self._ttl, self._scope.core.settings.attempt_timeout)
-        with contextlib.suppress(UnderstudyError):
-            return (yield from self._send(self._if_owned().delete(self._key), deadline)).applied
-        return True
+        deadline = monotonic() + min(self._ttl, self._scope.core.settings.attempt_timeout)
+        try:
+            return (yield from self._send(builder, deadline, is_urgent=True)).applied
+        except UnderstudyError:
+            return None
 
-    def _try_acquire(self, deadline: float) -> Plan[Written | None]:
-        """The result is None if the lock is held now, and otherwise the outcome of the write."""
-        self.owner, self._may_be_stored, age = os.urandom(16).hex(), True, _start_stopwatch()
-        builder = Builder().if_absent(self._key).put(self._key, self.owner, ttl=self._ttl)
+    def _contend(self, deadline: float, calls_deadline: float) -> Plan[bool]:
+        """Takes the next step towards the lock, and returns whether it is held."""
+        waiter, step = self._waiter, Step.TRY
+        if waiter is not None:
+            if not self._turn.is_due:
+                yield Sleep(deadline - monotonic(), self._turn)
+                return False
+            if (due := (yield from waiter.next_step(deadline, calls_deadline))) is None:
+                return False
+            step = due
+        if step is not Step.JOIN:
+            written = yield from self._claim(waiter if step is Step.TAKE else None, calls_deadline)
+            if written.applied or step is Step.TAKE or monotonic() >= deadline:
+                return written.applied
+            if waiter is None:
+                waiter = self._waiter = Waiter(self._scope, self._key, written.position)
+                self._scope.core.turns.get().enter_line(self._line, self._turn, waiter.ticket)
+        if waiter is not None and waiter.may_join:
+            yield from self._join(waiter, calls_deadline)
+        return False
+
+    def _join(self, waiter: Waiter, deadline: float) -> Plan[None]:
+        key, self._may_be_queued, waiter.blocked_at = self._key, True, monotonic()
+        builder = (
+            Builder().if_present(key).if_at_most(key, 0, name=waiter.name).put(key, "", name=waiter.name)
+        )
+        try:
+            yield from self._send(builder, deadline)
+        except OperationFailed:
+            # The queue is full.
+            pass
+        except Refused as error:
+            # An old cluster has no bounds. The waiter then gets the lock only when the object is absent.
+            waiter.may_join = self._may_be_queued = not _is_final(error)
+
+    def _claim(self, waiter: Waiter | None, deadline: float) -> Plan[Written]:
+        """Creates the object, or takes it over for the first waiter. If that applies, the lock is held."""
+        key, age = self._key, _start_stopwatch()
+        self.owner, self._may_be_stored = os.urandom(16).hex(), True
+        if waiter is None:
+            builder = Builder().if_absent(key).put(key, self.owner, ttl=self._ttl)
+        else:
+            # A bound holds for an absent plain value, but not for an owner.
+            builder = Builder().if_present(key).if_at_most(key, 0).put(key, self.owner, name="")
+            builder.delete(key, name=waiter.name).expire(key, self._ttl)
         try:
             written = yield from self._send(builder, deadline)
         except UnderstudyError as error:
@@ -148,63 +218,53 @@ class Hold:
             message = f"NOT_ALLOWED: {message}; create the namespace with the mode in_sync"
             raise Refused(message, "NOT_ALLOWED", {"applied": "no"})
         if written.applied:
-            self.token, self._age = written.position, age
+            self.token, self._age, self._may_be_queued = written.position, age, False
             # After a late response, the first renewal in the background would have too little time, or none.
             is_fresh = age() < self._ttl * 2 * RENEWAL_SHARE
-            is_owner = is_fresh or (yield from self._renew_once(time.monotonic() + self._ttl, is_new=True))
-            if is_owner and self._held_seconds() > 0:
-                return None
-            yield from self.abandon()
+            is_owner = is_fresh or (yield from self._renew_once(monotonic() + self._ttl, is_new=True))
+            if not is_owner or self._held_seconds() <= 0 or self._scope.core.closed:
+                raise Unavailable("the response came too late for the lock's ttl", "DEADLINE_PASSED")
         return written
+
+    def _timeout_error(self, timeout: float | None, cause: UnderstudyError | None) -> Unavailable:
+        """The reason is LOCK_TIMEOUT only if another holder was the obstacle."""
+        message = f"the lock {self._key!r} was not acquired within {timeout} s"
+        is_blocked = self._waiter is not None and monotonic() - self._waiter.blocked_at < BLOCKED_SECONDS
+        if cause is None or (is_blocked and cause.reason in ("", "DEADLINE_PASSED")):
+            return Unavailable(f"LOCK_TIMEOUT: {message}", "LOCK_TIMEOUT", {"applied": "no"})
+        return Unavailable(f"{message}: {cause}", cause.reason, {**cause.metadata, "applied": "no"})
 
     def _renew_once(self, deadline: float, *, is_new: bool = False) -> Plan[bool]:
         age, builder = _start_stopwatch(), self._if_owned().expire(self._key, self._ttl)
-        written = yield from self._send(builder, deadline, self._ttl * RENEWAL_SHARE)
+        written = yield from self._send(builder, deadline, self._ttl * RENEWAL_SHARE, is_urgent=True)
         # A lock that the application has got stays lost after its time, even if a renewal succeeds later.
         if not written.applied or not (is_new or self.is_held()):
             return False
         self._age = age
         return True
 
-    def _send(self, builder: Builder, deadline: float, round_seconds: float = math.inf) -> Plan[Written]:
+    def _send(
+        self, builder: Builder, deadline: float, round_seconds: float = math.inf, *, is_urgent: bool = False
+    ) -> Plan[Written]:
         """Sends a write under one id until its outcome is known or the deadline passes, and frees the id.
 
         `round_seconds` limits each call, so that one silent node cannot use all the time.
         """
         scope = self._scope
-        write = self._write = Write(scope, builder, None, can_lose_response=False)
+        write = self._write = Write(scope, builder, None, can_lose_response=False, is_urgent=is_urgent)
         try:
             while True:
-                until = min(deadline, scope.deadline(), time.monotonic() + round_seconds)
+                until = min(deadline, scope.deadline(), monotonic() + round_seconds)
                 try:
                     return (yield from write.send(until))
                 except OutcomeUnknown as error:
                     is_hopeless = type(error) is not OutcomeUnknown or _is_final(error) or scope.core.closed
-                    if is_hopeless or time.monotonic() + RETRY_SECONDS_MIN >= deadline:
+                    if is_hopeless or monotonic() + RETRY_SECONDS_MIN >= deadline:
                         raise
                 # A call that ends before its time, such as one without managers, must not cause a busy loop.
                 yield _pause(min(until, deadline - RETRY_SECONDS_MIN))
         finally:
             write.release_id()
-
-    def _wait_for_removal(self, after: Position, deadline: float, reconnects: Reconnects) -> Plan[None]:
-        """Returns when the lock may be free, after a long wait, or at the deadline."""
-        scope = self._scope
-        _, shard_count = yield from _reads.layout(scope, min(deadline, scope.deadline()))
-        shard = shard_of(self._key, shard_count)
-        deadline = min(deadline, time.monotonic() + WAIT_SECONDS_MAX)
-        # Only the first message is certain to come.
-        silence_max = max(min(deadline - time.monotonic(), reconnects.silence_max), 0)
-        message = yield from self._log.open(reconnects.address, shard, after, silence_max, follow=True)
-        while not isinstance(message, Failure):
-            reconnects.on_response(shard)
-            left = deadline - time.monotonic()
-            if left <= 0 or any(_removes(record, self._key) for record in message.records):
-                break
-            message = yield from self._log.receive(left)
-        yield Unsubscribe()
-        if isinstance(message, Failure) and not message.is_gap and time.monotonic() < deadline:
-            yield from reconnects.on_failure(shard, message)
 
     def _if_owned(self) -> Builder:
         return Builder().if_value(self._key, self.owner)
@@ -213,7 +273,7 @@ class Hold:
         return self._ttl * HELD_SHARE - self._age()
 
     def _held_until(self) -> float:
-        return time.monotonic() + self._held_seconds()
+        return monotonic() + self._held_seconds()
 
     def _lose(self) -> None:
         self.is_lost = True
@@ -275,12 +335,4 @@ def _is_final(error: UnderstudyError) -> bool:
 
 
 def _pause(deadline: float) -> Sleep:
-    return Sleep(max(min(random.uniform(RETRY_SECONDS_MIN, BACKOFF_MAX), deadline - time.monotonic()), 0))
-
-
-def _removes(record: LogRecord, key: bytes) -> bool:
-    """Whether the record removes a component of the object. A renewal changes none."""
-    components = (each for change in record.changes if change.key == key for each in change.components)
-    return record.kind not in WITHOUT_EFFECT and any(
-        not each.HasField("new") and not each.HasField("added") for each in components
-    )
+    return Sleep(max(min(random.uniform(RETRY_SECONDS_MIN, BACKOFF_MAX), deadline - monotonic()), 0))

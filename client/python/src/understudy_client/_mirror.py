@@ -8,10 +8,10 @@ the copy contains.
 """
 
 import contextlib
-import time
 from typing import cast
 
 from . import _reads
+from ._clock import monotonic
 from ._core import Scope, call
 from ._cursor import Cursor, MirrorCursor, advance, checked, with_page, without_shard
 from ._effects import SCAN, Emit, Plan, Unsubscribe
@@ -150,7 +150,7 @@ class _Mirror:
                 return None if reached.epoch == target.epoch else _NEW_EPOCH
             if self._cursor is not before:
                 deadline = self._scope.deadline()
-            is_overdue = time.monotonic() > deadline
+            is_overdue = monotonic() > deadline
             message = _LOG_BEHIND if is_overdue else (yield from self._log.receive(silence_max))
         yield Unsubscribe()
         return _LOG_BEHIND if message is STREAM_ENDED else message

@@ -1,9 +1,9 @@
 """The plans that create and delete namespaces. Nodes pass these commands on to the managers."""
 
-import time
 from typing import Any, Literal, TypeVar
 
 from . import _reads
+from ._clock import monotonic
 from ._core import BACKOFF_FIRST, BACKOFF_MAX, Attempts, Rotation, Scope, call
 from ._effects import CREATE_NAMESPACE, DELETE_NAMESPACE, ROUTE, Method, Plan, Sleep
 from ._errors import NotApplied, OutcomeUnknown, Refused
@@ -90,7 +90,7 @@ def _managers(scope: Scope, deadline: float) -> Plan[Rotation]:
     """Returns the endpoints, followed by the managers' addresses, which older nodes need."""
     core, found = scope.core, []
     if core.settings.direct_routing:
-        route = yield from call(core, ROUTE, RouteRequest(), deadline, None)
+        route = yield from call(core, ROUTE, RouteRequest(site=core.settings.site), deadline, None)
         found = [address for address in route.managers if is_address(address)]
     addresses = list(dict.fromkeys([core.endpoints.address, *core.settings.addresses, *found]))
     return Rotation(addresses, addresses[0])
@@ -107,7 +107,7 @@ def _wait_for_primaries(scope: Scope, namespace_id: int, deadline: float) -> Pla
             cause, reason = "some shards have no primary", "NO_PRIMARY"
         except NotApplied as error:
             cause, reason = str(error), error.reason
-        if scope.core.closed or time.monotonic() + pause > deadline:
+        if scope.core.closed or monotonic() + pause > deadline:
             raise OutcomeUnknown(f"the namespace was created, but is not ready: {cause}", reason)
         yield Sleep(pause)
         pause = min(pause * 1.5, BACKOFF_MAX)

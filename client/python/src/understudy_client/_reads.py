@@ -1,10 +1,10 @@
 """The plans of reads and scans."""
 
-import time
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import cast
 
+from ._clock import monotonic
 from ._core import Scope, call
 from ._cursor import Cursor
 from ._effects import COUNT, READ, READ_MANY, ROUTE, SCAN, Emit, Plan
@@ -21,7 +21,7 @@ ROUTE_WAIT_MAX = 0.25
 
 
 def get(scope: Scope, key: Data, deadline: float) -> Plan[Object | None]:
-    return (yield from _read(scope, [to_bytes("key", key)], deadline))[0]
+    return object_or_none((yield from read(scope, [to_bytes("key", key)], deadline)).objects[0])
 
 
 def get_many(scope: Scope, keys: Iterable[Data]) -> Plan[list[Object | None]]:
@@ -29,10 +29,7 @@ def get_many(scope: Scope, keys: Iterable[Data]) -> Plan[list[Object | None]]:
 
     That setting can be turned on at any time, so a split needs a recent route.
     """
-    if isinstance(keys, str | bytes):
-        raise TypeError("keys must be a collection of keys, not a single key")
-    encoded = [to_bytes("key", key) for key in keys]
-    deadline = scope.deadline()
+    encoded, deadline = encode_keys(keys), scope.deadline()
     distinct = list(dict.fromkeys(encoded))
     if len(distinct) > KEYS_PER_READ_MAX and (yield from _recent_route(scope, deadline)).transactions:
         message = f"TOO_LARGE: in a namespace with transactions, a read has at most {KEYS_PER_READ_MAX} keys"
@@ -113,13 +110,13 @@ def layout(scope: Scope, deadline: float) -> Plan[tuple[int, int]]:
 
 
 def route(scope: Scope, deadline: float) -> Plan[naming_pb2.RouteResponse]:
-    request = naming_pb2.RouteRequest(namespace=scope.name)
+    request = naming_pb2.RouteRequest(namespace=scope.name, site=scope.core.settings.site)
     return cast(naming_pb2.RouteResponse, (yield from call(scope.core, ROUTE, request, deadline, None)))
 
 
 def _recent_route(scope: Scope, deadline: float) -> Plan[naming_pb2.RouteResponse]:
     """Returns a route that is at most a second old, or the previous one if the lookup fails or is slow."""
-    now, cached = time.monotonic(), scope.route
+    now, cached = monotonic(), scope.route
     if cached and now - cached[1] <= ROUTE_AGE_MAX:
         return cached[0]
     try:
@@ -174,11 +171,18 @@ def _read_by_shard(scope: Scope, keys: list[bytes], deadline: float) -> Plan[dic
     for group in groups.values():
         for first in range(0, len(group), KEYS_PER_READ_MAX):
             batch = group[first : first + KEYS_PER_READ_MAX]
-            found.update(zip(batch, (yield from _read(scope, batch, deadline)), strict=True))
+            response = yield from read(scope, batch, deadline)
+            found.update(zip(batch, map(object_or_none, response.objects), strict=True))
     return found
 
 
-def _read(scope: Scope, keys: list[bytes], deadline: float) -> Plan[list[Object | None]]:
-    request = objects_pb2.ReadRequest(namespace=scope.name, keys=keys)
-    response = yield from call_primary(scope, min(keys), READ, request, deadline, None)
-    return [object_or_none(found) for found in response.objects]
+def read(scope: Scope, keys: list[bytes], deadline: float) -> Plan[objects_pb2.ReadResponse]:
+    """Reads the keys as one snapshot."""
+    request = objects_pb2.ReadRequest(namespace=scope.name, keys=keys, site=scope.core.settings.site)
+    return call_primary(scope, min(keys), READ, request, deadline, None)
+
+
+def encode_keys(keys: Iterable[Data]) -> list[bytes]:
+    if isinstance(keys, str | bytes):
+        raise TypeError("keys must be a collection of keys, not a single key")
+    return [to_bytes("key", key) for key in keys]

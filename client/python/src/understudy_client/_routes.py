@@ -5,10 +5,10 @@ background call or a forwarded request.
 """
 
 import random
-import time
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from ._clock import monotonic
 from ._generated.naming_pb2 import RouteResponse
 from ._settings import is_address
 from ._sharding import shard_of
@@ -35,7 +35,7 @@ class Schedule:
         self._pause = PAUSE_FIRST
 
     def try_start(self) -> bool:
-        now = time.monotonic()
+        now = monotonic()
         if now < self._due:
             return False
         # A call may never report its result, for example after a fork.
@@ -44,10 +44,10 @@ class Schedule:
 
     def on_success(self) -> None:
         self._pause = PAUSE_FIRST
-        self._due = time.monotonic() + PAUSE_FIRST
+        self._due = monotonic() + PAUSE_FIRST
 
     def on_failure(self) -> None:
-        self._due = time.monotonic() + self._pause * random.uniform(0.5, 1)
+        self._due = monotonic() + self._pause * random.uniform(0.5, 1)
         self._pause = min(self._pause * 2, PAUSE_MAX)
 
 
@@ -61,13 +61,13 @@ class Node:
     usable_until: float = 0.0
 
     def is_usable(self) -> bool:
-        return time.monotonic() < self.usable_until
+        return monotonic() < self.usable_until
 
     def mark_usable(self) -> None:
-        self.usable_until = time.monotonic() + SILENCE_MAX
+        self.usable_until = monotonic() + SILENCE_MAX
 
     def on_request_sent(self) -> None:
-        self.usable_until = min(self.usable_until, time.monotonic() + STALL_MAX)
+        self.usable_until = min(self.usable_until, monotonic() + STALL_MAX)
 
     def on_request_success(self) -> None:
         # Only a request resets the pause, because an address may pass every probe and fail every request.

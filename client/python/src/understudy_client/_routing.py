@@ -9,12 +9,22 @@
 - A direct attempt takes at most half of the call's time. All further attempts go to the endpoints.
 """
 
-import time
 from typing import Any
 
 from google.protobuf.empty_pb2 import Empty
 
-from ._core import RETRY_SECONDS_MIN, Attempts, Core, Scope, attempt, call, check_size, error_for
+from ._clock import monotonic
+from ._core import (
+    RETRY_SECONDS_MIN,
+    Attempts,
+    Core,
+    Scope,
+    attempt,
+    checked_size,
+    error_for,
+    retry,
+    wait_for_room,
+)
 from ._effects import (
     CLUSTER_HEADER,
     EXECUTE,
@@ -30,9 +40,11 @@ from ._effects import (
 from ._failure import Failure
 from ._generated.naming_pb2 import RouteRequest
 from ._routes import BACKGROUND_TIMEOUT, Node, Route
+from ._turns import Turn
 
 # A call with less time could not fall back to an endpoint, so it starts there.
 DIRECT_SECONDS_MIN = 4 * RETRY_SECONDS_MIN
+BATCHED_BYTES_MAX = 64 * 1024
 # No node has the id 0. So a server refuses the probe with its own ids before it asks for credentials, and
 # its audit log records no unauthenticated call.
 PROBE_HEADERS = ((MEMBER_HEADER, "node-0"),)
@@ -43,43 +55,46 @@ def call_primary(
 ) -> Plan[Any]:
     """Like `call`, for an `Execute` or a `Read` whose smallest key is `key`."""
     core = scope.core
-    remaining = deadline - time.monotonic()
-    # A probe needs the cluster's id. The id is unknown before the first response, and old nodes send none.
-    if (
-        not core.settings.direct_routing
-        or not core.cluster_id
-        or core.closed
-        or remaining < DIRECT_SECONDS_MIN
-    ):
-        return (yield from call(core, method, request, deadline, write))
-    route = core.routes.route(scope.name)
-    if route.is_stale and route.lookups.try_start():
-        yield _lookup(core, scope.name, route)
-    location = route.primary_of(key)
-    node = None if location is None else core.routes.node(location)
-    response = None
-    if node is not None and node.is_usable():
-        timeout = min(core.settings.attempt_timeout, remaining / 2)
-        response = yield from _call_directly(route, node, method, request, timeout, write)
-    elif node is not None and node.probes.try_start():
-        yield _probe(core, route, node)
-    if response is None:
-        response = yield from call(core, method, request, deadline, write)
-    if node is None or node.id != (response.primary_node if method is EXECUTE else response.node):
-        route.is_stale = True
-    return response
-
-
-def _call_directly(
-    route: Route, node: Node, method: Method, request: Any, timeout: float, write: Attempts | None
-) -> Plan[Any]:
-    """Makes one attempt. The result is None if the call has to continue at the endpoints."""
-    check_size(request)
-    node.on_request_sent()
-    response = yield attempt(node.address, method, request, timeout, node.id)
-    if not isinstance(response, Failure):
-        node.on_request_success()
+    turns, turn, size = core.turns.get(), Turn(), checked_size(request)
+    try:
+        turns.enter_flight(turn, size)
+        if not turn.is_due:
+            yield from wait_for_room(core, turn, deadline, write)
+        # A call of its own is cheaper for a lone request, and lets no request wait behind a large one.
+        is_batched = turns.load > 1 and size <= BATCHED_BYTES_MAX and not (write and write.is_urgent)
+        batch_bytes, remaining = size if is_batched else 0, deadline - monotonic()
+        # A probe needs the cluster's id. It is unknown before the first response, and old nodes send none.
+        is_direct = core.settings.direct_routing and core.cluster_id and not core.closed
+        if not is_direct or remaining < DIRECT_SECONDS_MIN:
+            return (yield from retry(core, method, request, deadline, write, batch_bytes))
+        route = core.routes.route(scope.name)
+        if route.is_stale and route.lookups.try_start():
+            yield _lookup(core, scope.name, route)
+        location = route.primary_of(key)
+        node = None if location is None else core.routes.node(location)
+        response = None
+        if node is not None and node.is_usable():
+            timeout = min(core.settings.attempt_timeout, remaining / 2)
+            node.on_request_sent()
+            response = yield attempt(node.address, method, request, timeout, node.id, batch_bytes)
+            if isinstance(response, Failure):
+                _on_direct_failure(route, node, response, write)
+                response = None
+            else:
+                node.on_request_success()
+        elif node is not None and node.probes.try_start():
+            yield _probe(core, route, node)
+        if response is None:
+            response = yield from retry(core, method, request, deadline, write, batch_bytes)
+        if node is None or node.id != (response.primary_node if method is EXECUTE else response.node):
+            route.is_stale = True
         return response
+    finally:
+        turns.leave_flight(turn, size)
+
+
+def _on_direct_failure(route: Route, node: Node, response: Failure, write: Attempts | None) -> None:
+    """Raises the error of the call, unless it can continue at the endpoints."""
     if write is not None and response.may_have_run:
         write.may_have_run = True
     # A probe has shown that this server is a node, so UNIMPLEMENTED is not the refusal of a manager.
@@ -87,7 +102,6 @@ def _call_directly(
         raise error_for(response, write)
     node.on_request_failure()
     route.is_stale = True
-    return None
 
 
 def _lookup(core: Core, namespace: str, route: Route) -> Background:
@@ -103,7 +117,9 @@ def _lookup(core: Core, namespace: str, route: Route) -> Background:
             core.endpoints.address_after(address)
         return MISMATCH_HEADER not in headers
 
-    send = Send(address, ROUTE, RouteRequest(namespace=namespace), BACKGROUND_TIMEOUT)
+    send = Send(
+        address, ROUTE, RouteRequest(namespace=namespace, site=core.settings.site), BACKGROUND_TIMEOUT
+    )
     return Background(send, core.headers(), on_result)
 
 

@@ -2,9 +2,10 @@
 
 import os
 import threading
-import time
 import uuid
 from dataclasses import dataclass, field
+
+from . import _clock
 
 # Servers end a session after a day without writes, and the next write would have an unknown outcome.
 IDLE_SECONDS_MAX = 3600
@@ -48,7 +49,7 @@ class Sessions:
         """Returns a new request id, which stays open until `release`."""
         with self._lock:
             # The wall clock keeps running while the machine is suspended.
-            now = time.time()
+            now = _clock.wall()
             session = self._current
             if (
                 session is None
@@ -70,7 +71,7 @@ class Sessions:
         """Stops using a session that a server refused, and adopts the cluster's time if the error has it."""
         with self._lock:
             if table_time_ms.isdecimal():
-                self._clock_offset_ms = int(table_time_ms) - int(time.time() * 1000)
+                self._clock_offset_ms = int(table_time_ms) - int(_clock.wall() * 1000)
             if self._current is session:
                 self._current = None
 

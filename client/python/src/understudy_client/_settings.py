@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 TIMEOUT_MAX = 600
+SITE_BYTES_MAX = 255
 _ENDPOINT = re.compile(r"(?:(https?)://)?((?:[\w.-]+|\[[0-9a-fA-F:.]+\]):([0-9]{1,5}))/?")
 
 
@@ -30,6 +31,7 @@ class Settings:
         token: str | None,
         cluster_id: str | None,
         direct_routing: bool,
+        site: str | None,
     ) -> None:
         endpoints = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         self.addresses = list(dict.fromkeys(_address(endpoint, tls is not None) for endpoint in endpoints))
@@ -46,6 +48,11 @@ class Settings:
         # Nodes refuse a TLS client without credentials, so such a client depends on a proxy that adds them.
         is_anonymous = tls is not None and tls.cert is None and token is None
         self.direct_routing = direct_routing and not is_anonymous
+        if not isinstance(site, str | None):
+            raise TypeError(f"site must be str, not {type(site).__name__}")
+        if site and (len(site.encode()) > SITE_BYTES_MAX or re.search(r"[\x00-\x1f\x7f-\x9f]", site)):
+            raise ValueError(f"site must have at most {SITE_BYTES_MAX} bytes, and no control characters")
+        self.site = site or None
         try:
             self.cluster_id = None if cluster_id is None else str(uuid.UUID(cluster_id))
         except ValueError:

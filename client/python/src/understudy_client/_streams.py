@@ -1,11 +1,11 @@
 """The plans of watches and log followers, which resume at their cursor when a stream breaks."""
 
 import math
-import time
 from collections.abc import Iterable
 from typing import Generic, TypeVar
 
 from . import _reads
+from ._clock import monotonic
 from ._core import CLOSED, Scope, error_for
 from ._cursor import START, Cursor, advance, checked, divergence_point, restart
 from ._effects import FOLLOW, WATCH, Emit, Plan, Receive, Sleep, Subscribe, Unsubscribe
@@ -67,7 +67,7 @@ class Reconnects:
             self.silence_max = min(self.silence_max * 1.5, SILENCE_SECONDS + TIMEOUT_MAX)
         deadline, failures = self._broken.get(stream, (self._scope.deadline(), 0))
         # The application may have spent the time, so every node gets a chance first.
-        is_overdue = time.monotonic() > deadline and failures >= len(endpoints.addresses)
+        is_overdue = monotonic() > deadline and failures >= len(endpoints.addresses)
         if failure.is_final or is_overdue:
             raise error_for(failure, None)
         self._broken[stream] = deadline, failures + 1

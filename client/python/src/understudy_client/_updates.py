@@ -3,22 +3,28 @@
 import enum
 import random
 import threading
-import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Final, TypeVar
 
 from . import _reads
 from ._builder import Builder
-from ._core import BACKOFF_FIRST, BACKOFF_MAX, RETRY_SECONDS_MIN, Scope
+from ._clock import monotonic
+from ._core import BACKOFF_FIRST, BACKOFF_MAX, CLOSED, RETRY_SECONDS_MIN, Scope, error_for
 from ._effects import Plan, Sleep
 from ._errors import OperationFailed, OutcomeUnknown, Unavailable, UpdaterFailed
 from ._requests import retryable
 from ._ttl import Ttl, to_ttl_ms
-from ._values import Data, Object, Written, to_bytes
+from ._turns import Turn
+from ._values import Data, Object, Written, to_bytes, to_counter
 from ._writes import Write
 
 T = TypeVar("T")
 R = TypeVar("R")
+
+CONTENDED = "other calls kept changing the objects until the timeout"
+# A call inside the function of another call must not queue behind that one.
+_is_nested = ContextVar("is_nested", default=False)
 
 
 class Modification(enum.Enum):
@@ -34,7 +40,7 @@ DELETE: Final = Modification.DELETE
 """Makes `modify` delete the object with all its components."""
 
 Updater = Callable[[bytes | None], Data | None]
-Modifier = Callable[[Object | None], Data | Modification]
+Modifier = Callable[[Object | None], Data | int | Modification]
 
 
 def update(scope: Scope, key: Data, function: Updater, name: Data, ttl: Ttl | None) -> Plan[bytes | None]:
@@ -59,17 +65,52 @@ def update(scope: Scope, key: Data, function: Updater, name: Data, ttl: Ttl | No
 def modify(scope: Scope, key: Data, function: Modifier, name: Data, ttl: Ttl | None) -> Plan[Written | None]:
     def decide(found: Object | None, builder: Builder) -> None:
         result = function(found)
-        if isinstance(result, Data):
-            builder.put(key, result, name=name, ttl=ttl)
-        elif result is DELETE:
+        if result is DELETE:
             builder.delete(key)
         elif result is not KEEP:
-            raise TypeError(
-                f"the function must return str, bytes, KEEP or DELETE, not {type(result).__name__}"
-            )
+            _set(builder, key, name, None if found is None else found.get(name), result, ttl)
 
     _check(name, ttl)
     return _read_and_write(scope, key, decide, lambda value, written: written)
+
+
+def _set(
+    builder: Builder, key: Data, name: Data, old: bytes | int | None, new: object, ttl: Ttl | None
+) -> None:
+    """Adds the operations that change a component's value, but not its kind."""
+    if isinstance(new, bool) or not isinstance(new, Data | int):
+        raise TypeError(f"the function must return str, bytes, int, KEEP or DELETE, not {type(new).__name__}")
+    if old is not None and isinstance(old, int) != isinstance(new, int):
+        kind = "a counter, so return an int" if isinstance(old, int) else "bytes, so return str or bytes"
+        message = f"WRONG_KIND: modify keeps the kind of a value, and this one is {kind}"
+        raise OperationFailed(message, "WRONG_KIND", {"operation": "0"})
+    if not isinstance(new, int):
+        builder.put(key, new, name=name, ttl=ttl)
+        return
+    delta = to_counter("the function's result", new) - (old if isinstance(old, int) else 0)
+    # The difference of two counters may need 65 bits.
+    while not -(2**63) <= delta < 2**63:
+        step = 2**63 - 1 if delta > 0 else -(2**63)
+        builder.add(key, step, name=name)
+        delta -= step
+    builder.add(key, delta, name=name)
+    if ttl is not None:
+        builder.expire(key, ttl)
+
+
+def back_off(failures: int, deadline: float) -> Plan[None]:
+    """Pauses after a number of rounds whose reads were outdated, or fails if the time is up."""
+    backoff = min(BACKOFF_FIRST * 2.0 ** min(failures - 1, 16), BACKOFF_MAX)
+    if deadline - monotonic() < backoff + RETRY_SECONDS_MIN:
+        raise Unavailable(CONTENDED)
+    yield Sleep(random.uniform(0, backoff))
+
+
+def updater_failed(cause: OutcomeUnknown) -> UpdaterFailed:
+    """The `retry` of the cause repeats only the function's own write, and would never finish the call."""
+    error = UpdaterFailed(f"a write inside the function failed: {cause}")
+    error.__cause__ = cause
+    return error
 
 
 def _check(name: Data, ttl: Ttl | None) -> None:
@@ -92,18 +133,40 @@ def _read_and_write(
 
     def prepare(deadline: float) -> Plan[tuple[Write | None, T]]:
         found = yield from _reads.get(scope, key, deadline)
-        builder = Builder().if_absent(key) if found is None else Builder().if_position(key, found.position)
+        builder, token = Builder()._if_unchanged(key, found), _is_nested.set(True)
         try:
             value = decide(found, builder)
         except OutcomeUnknown as error:
-            # The error's `retry` repeats only the function's write, and would never run the update.
-            raise UpdaterFailed(f"a write inside the function failed: {error}") from error
+            raise updater_failed(error) from error
+        finally:
+            _is_nested.reset(token)
         return Write(scope, builder, None) if builder._request.ops else None, value
 
     def plan() -> Plan[R]:
+        turns, turn, deadline = scope.core.turns.get(), Turn(), scope.deadline()
+        line, is_queued = ("update", scope.name, to_bytes("key", key)), False
+
+        def queue(is_contended: bool) -> Plan[None]:
+            """A client's calls take turns on a contended key. Otherwise each write would fail the rest."""
+            nonlocal is_queued
+            if not is_queued and (is_contended or turns.has_line(line)) and not _is_nested.get():
+                is_queued = True
+                turns.enter_line(line, turn, deadline)
+                yield Sleep(deadline - monotonic() - RETRY_SECONDS_MIN, turn)
+                if not turn.is_due:
+                    raise error_for(CLOSED, None) if scope.core.closed else Unavailable(CONTENDED)
+
+        try:
+            return (yield from rounds(deadline, queue))
+        finally:
+            turns.leave_line(line, turn, deadline)
+
+    def rounds(deadline: float, queue: Callable[[bool], Plan[None]]) -> Plan[R]:
         nonlocal pending
-        deadline, backoff = scope.deadline(), BACKOFF_FIRST
+        failures = 0
         while True:
+            if pending is None:
+                yield from queue(failures > 0)
             current = pending
             if current is None:
                 prepared = yield from prepare(deadline)
@@ -121,9 +184,7 @@ def _read_and_write(
                 elif pending is not None:
                     # Another retry's write decides the outcome, even if the time is up.
                     continue
-            if deadline - time.monotonic() < backoff + RETRY_SECONDS_MIN:
-                raise Unavailable("other clients kept changing the object until the timeout")
-            yield Sleep(random.uniform(0, backoff))
-            backoff = min(backoff * 2, BACKOFF_MAX)
+            failures += 1
+            yield from back_off(failures, deadline)
 
     return retryable(plan)

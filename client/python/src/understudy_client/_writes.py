@@ -1,5 +1,6 @@
 """The plans of writes."""
 
+import contextlib
 from typing import Any
 
 from ._builder import Builder
@@ -17,37 +18,50 @@ _FAILED_OPERATIONS = {1: "WRONG_KIND", 2: "OVERFLOW", 3: "TOO_LARGE"}
 # The generated modules have only messages, and no top-level enums.
 _LEVEL_IN_SYNC = 3
 
-# The namespaces in which a test wants the next write of this process to lose its response. A
-# namespace has one entry for each response.
-responses_to_lose: list[str] = []
+# The responses that a test wants this process to lose. Each has a namespace, and may have a key of the write.
+responses_to_lose: list[tuple[str, bytes | None]] = []
 
 
-def take_response_to_lose(namespace: str) -> bool:
-    try:
-        responses_to_lose.remove(namespace)
-    except ValueError:
-        return False
-    return True
+def take_response_to_lose(namespace: str, keys: list[bytes] | None = None) -> bool:
+    """Without `keys`, any entry of the namespace matches."""
+    for entry in responses_to_lose.copy():
+        if entry[0] == namespace and (keys is None or entry[1] in (None, *keys)):
+            # Another thread may have taken the entry.
+            with contextlib.suppress(ValueError):
+                responses_to_lose.remove(entry)
+                return True
+    return False
+
+
+def to_idempotency_key(key: Data) -> bytes:
+    encoded = to_bytes("idempotency_key", key)
+    if not 0 < len(encoded) <= IDEMPOTENCY_KEY_BYTES_MAX:
+        raise ValueError(f"idempotency_key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes")
+    return encoded
 
 
 class Write(Request):
     """One write. `send` can be repeated until the outcome is known."""
 
     def __init__(
-        self, scope: Scope, builder: Builder, idempotency_key: Data | None, *, can_lose_response: bool = True
+        self,
+        scope: Scope,
+        builder: Builder,
+        idempotency_key: Data | None,
+        *,
+        can_lose_response: bool = True,
+        is_urgent: bool = False,
     ) -> None:
-        message = objects_pb2.ExecuteRequest(namespace=scope.name)
+        message = objects_pb2.ExecuteRequest(namespace=scope.name, site=scope.core.settings.site)
         message.MergeFrom(builder._request)
         # Another process may already have sent a request with the same idempotency key.
-        super().__init__(scope, message, Attempts(may_have_run=idempotency_key is not None))
+        super().__init__(scope, message, Attempts(idempotency_key is not None, (), is_urgent))
         self._implied = frozenset(builder._implied)
         self._can_lose_response = can_lose_response
         if idempotency_key is None:
             self._take_id()
-            return
-        message.idempotency_key = to_bytes("idempotency_key", idempotency_key)
-        if not 0 < len(message.idempotency_key) <= IDEMPOTENCY_KEY_BYTES_MAX:
-            raise ValueError(f"idempotency_key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes")
+        else:
+            message.idempotency_key = to_idempotency_key(idempotency_key)
 
     @property
     def is_in_sync(self) -> bool:
@@ -58,9 +72,11 @@ class Write(Request):
         return _written((yield from self.response(deadline)), self._implied)
 
     def _call(self, deadline: float) -> Plan[Any]:
-        scope, key = self._scope, _smallest_key(self._message)
+        scope, keys = self._scope, _keys(self._message)
+        # The shard of the smallest key receives the request, and coordinates a transaction across shards.
+        key = min(keys, default=b"")
         response = yield from call_primary(scope, key, EXECUTE, self._message, deadline, self._attempts)
-        if responses_to_lose and self._can_lose_response and take_response_to_lose(scope.name):
+        if responses_to_lose and self._can_lose_response and take_response_to_lose(scope.name, keys):
             self._attempts.may_have_run = True
             message = "the write may have run; lose_next_response() has dropped its response"
             raise OutcomeUnknown(message, "", {"applied": "unknown"})
@@ -85,11 +101,9 @@ def first_result(scope: Scope, builder: Builder, idempotency_key: Data | None) -
     return (yield from retryable(plan))
 
 
-def _smallest_key(request: objects_pb2.ExecuteRequest) -> bytes:
-    """Returns the key whose shard receives the request, and coordinates a transaction across shards."""
+def _keys(request: objects_pb2.ExecuteRequest) -> list[bytes]:
     keys: list[bytes] = [getattr(op, str(op.WhichOneof("kind"))).key for op in request.ops]
-    keys += [condition.key for condition in request.preconditions]
-    return min(keys, default=b"")
+    return keys + [condition.key for condition in request.preconditions]
 
 
 def _written(response: objects_pb2.ExecuteResponse, implied: frozenset[int]) -> Written:

@@ -66,13 +66,13 @@ class Fixture:
         encoded = base64.b64encode(to_bytes("key", key)).decode()
         return str(self._cluster.command("kill_primary", namespace=self.name, key=encoded)["killed"])
 
-    def lose_next_response(self) -> None:
+    def lose_next_response(self, key: Data | None = None) -> None:
         """Makes the next write to the namespace run, and then raise `OutcomeUnknown`.
 
         That applies to all clients in this process, but not to the writes of locks. Each call loses one
-        more response.
+        more response. With `key`, only a write that names this key counts, and background work does not.
         """
-        _writes.responses_to_lose.append(self.name)
+        _writes.responses_to_lose.append((self.name, None if key is None else to_bytes("key", key)))
 
     def check(self) -> None:
         """Raises `AssertionError` if no write has followed `lose_next_response`."""
