@@ -7,7 +7,7 @@ import { tmpdir } from "node:os";
 import { Etcd3 } from "etcd3";
 import { Client } from "understudy-client";
 import { startEtcd, startUnderstudy, stopAll } from "./clusters.js";
-import { CALLERS, callsPerSecond, VALUE } from "./load.js";
+import { CALLERS, measure, VALUE } from "./load.js";
 
 const ROUNDS = 6;
 const WARM_UP_SECONDS = 1;
@@ -37,8 +37,8 @@ try {
   for (let round = 0; round < ROUNDS; round++) {
     for (const { connect, addresses, rates } of round % 2 ? subjects.toReversed() : subjects) {
       const { client, put } = connect(addresses[round % 3]);
-      await callsPerSecond(put, WARM_UP_SECONDS);
-      rates.push(await callsPerSecond(put, seconds));
+      await measure(put, WARM_UP_SECONDS);
+      rates.push((await measure(put, seconds)).rate);
       client.close();
     }
   }

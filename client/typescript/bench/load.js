@@ -1,15 +1,17 @@
-// Calls a function from 16 loops, each with one call in flight.
+// Calls a function from several loops, each with one call in flight.
 
 export const CALLERS = 16;
 export const VALUE = Buffer.alloc(256);
 
-/** Each caller cycles through its own `keys`. */
-export async function callsPerSecond(call, seconds, keys = 1000) {
-  const start = performance.now();
-  let total = 0;
+/** Returns the calls per second, and this process's CPU time for each call. Each caller cycles through its own `keys`. */
+export async function measure(call, seconds, callers = CALLERS, keys = 1000) {
+  const [start, cpu] = [performance.now(), process.cpuUsage()];
+  let [total, isOver] = [0, false];
+  globalThis.setTimeout(() => (isOver = true), seconds * 1000);
   const repeat = async (_, caller) => {
-    for (let count = 0; performance.now() < start + seconds * 1000; count++, total++) await call(`${caller}/${count % keys}`);
+    for (let count = 0; !isOver; count++, total++) await call(`${caller}/${count % keys}`);
   };
-  await Promise.all(Array.from({ length: CALLERS }, repeat));
-  return (total * 1000) / (performance.now() - start);
+  await Promise.all(Array.from({ length: callers }, repeat));
+  const { user, system } = process.cpuUsage(cpu);
+  return { rate: (total * 1000) / (performance.now() - start), cpuUs: (user + system) / total };
 }

@@ -76,9 +76,10 @@ export class Admin {
   /** Sends a command under one request id, and chooses between NotApplied and OutcomeUnknown. */
   #run<T>(firstCall: Call, send: Send<T>): Promise<T> {
     const session = this.#sessions.current();
-    const requestId = { clientId: session.clientId, sequence: session.begin() };
+    const sequence = session.begin();
+    const requestId = { clientId: session.clientId, sequence: BigInt(sequence) };
     // The managers keep the outcome regardless of what the client has received.
-    session.finish(requestId.sequence);
+    session.finish(sequence);
     const unknown = (details: ErrorDetails): OutcomeUnknown<T> =>
       new OutcomeUnknown(details, async (options = {}) => run(retryCall(this.sender, options, unknown), true), () => undefined);
     const run = async (call: Call, wasSent: boolean): Promise<T> => {

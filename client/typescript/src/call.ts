@@ -20,6 +20,7 @@ export interface WriteOptions extends CallOptions {
 }
 
 export const TIMEOUT_MS_MAX = 600_000;
+const OPTIONS = ["signal", "timeoutMs"];
 const BACKOFF_MS_FIRST = 10;
 const BACKOFF_MS_MAX = 500;
 /** No retry starts with less time than this, because its timeout would turn a definite failure into an unknown outcome. */
@@ -32,7 +33,7 @@ export class Call {
 
   /** `otherOptions` names the further options that the calling method accepts. */
   constructor(sender: Sender, options: CallOptions, otherOptions: readonly string[] = []) {
-    checkOptions(options, ["signal", "timeoutMs", ...otherOptions]);
+    checkOptions(options, OPTIONS, otherOptions);
     if (options.signal !== undefined && !(options.signal instanceof AbortSignal)) throw invalid("signal", "must be an AbortSignal");
     this.signal = options.signal;
     this.#transport = sender.transport;

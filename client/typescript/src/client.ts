@@ -3,6 +3,7 @@
 import { Admin, type CreateNamespaceOptions, type DeleteNamespaceOptions } from "./admin.js";
 import { TIMEOUT_MS_MAX } from "./call.js";
 import { afterTurn } from "./clock.js";
+import { Gate } from "./gate.js";
 import { checkOptions, inRange, invalid, toBytes } from "./input.js";
 import { Namespace } from "./namespace.js";
 import { Routes } from "./routes.js";
@@ -39,6 +40,7 @@ export class Client {
       timeoutMs: inRange("timeoutMs", options.timeoutMs ?? 10_000, 1, TIMEOUT_MS_MAX),
       attemptTimeoutMs: inRange("attemptTimeoutMs", options.attemptTimeoutMs ?? 2000, 1, TIMEOUT_MS_MAX),
       transport: Transport.create(endpoints, options),
+      gate: new Gate(),
       routes: directRouting && !isAnonymous ? new Routes() : undefined,
     });
     this.#admin = new Admin(this.#writer.sender);

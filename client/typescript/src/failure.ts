@@ -40,6 +40,9 @@ export function endsSession(reason: string): boolean {
 
 /** A failure is internal to the library. Callers get `NotApplied` or `OutcomeUnknown`, which cover all attempts. */
 export class Failure extends Error implements ErrorDetails {
+  /** True if the server at the other end of the connection is not the expected one. */
+  isWrongServer = false;
+
   constructor(
     readonly reason: string,
     message: string,

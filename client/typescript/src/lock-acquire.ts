@@ -188,9 +188,9 @@ class Acquisition {
     const call = this.#call();
     call.checkCancelled();
     if (!place?.isFirst || this.#remainingMs() <= 0) return "wait";
-    const { objects, token } = await new Reader(sender, this.namespace).snapshot([this.key], call);
+    const { objects, position } = await new Reader(sender, this.namespace).snapshot([this.key], call);
     const names = new Set(objects[0]?.components.map(({ name }) => name.toString("latin1")));
-    const step = this.#stepFor(names) ?? (await this.#follow(transport, names, token));
+    const step = this.#stepFor(names) ?? (await this.#follow(transport, names, position));
     if (step === "try" && this.#rank > 0) {
       await sleep(sender.transport, this.signal, Math.min(Math.min(this.#rank, RANK_MAX) * RANK_DELAY_MS, this.#remainingMs()));
       this.#rank = 0;

@@ -16,10 +16,9 @@ import { asBuffer, decodeObject, type StoredObject } from "./object.js";
 import { comparePositions, type Position, toPosition } from "./position.js";
 import type { Layout } from "./reads.js";
 import { checkCancelled, checkNamespace, Grown, IDLE_MS_MAX, isPositionLost, newCall, oneStream, reconnecting, retryInLayout, type Source, toPrefix } from "./reconnect.js";
-import { serverDeadlineMs } from "./retry.js";
 import { ShardLog } from "./shard-log.js";
 import { shardIndex } from "./shards.js";
-import type { Attempt } from "./transport.js";
+import { type Attempt, serverDeadlineMs } from "./transport.js";
 
 /** The application has to add these objects to its copy. */
 export interface PageEvent {

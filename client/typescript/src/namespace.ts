@@ -36,8 +36,7 @@ export class Namespace {
 
   /** Returns the object, or `undefined` if it is absent. The read is linearizable. */
   async get(key: Bytes, options: CallOptions = {}): Promise<StoredObject | undefined> {
-    const [object] = await this.#reader.read([toKey(key)], this.#call(options));
-    return object;
+    return (await this.#reader.snapshot([toKey(key)], this.#call(options))).objects[0];
   }
 
   /** Returns the objects in the order of the keys. The result is a snapshot only in a namespace with the setting `--transactions`. */

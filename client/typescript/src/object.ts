@@ -33,7 +33,8 @@ export class StoredObject {
 
   /** The plain value, which is the component with the empty name. */
   get value(): Value | undefined {
-    return this.component("");
+    const first = this.components[0];
+    return first?.name.length === 0 ? first.value : undefined;
   }
 
   component(name: Bytes): Value | undefined {

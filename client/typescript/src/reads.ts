@@ -11,11 +11,13 @@ import { Naming } from "./generated/understudy/v1/naming_pb.js";
 import { Objects } from "./generated/understudy/v1/objects_pb.js";
 import { type Bytes, inRange, toKeyBound, tooLarge } from "./input.js";
 import { decodeObject, type StoredObject } from "./object.js";
-import { type Position, toPosition } from "./position.js";
-import { retryRead, type Sender, serverDeadlineMs } from "./retry.js";
+import { toPosition } from "./position.js";
+import { retryRead, retryReadInTurn, type Sender } from "./retry.js";
 import { retryAtPrimary } from "./routing.js";
 import { shardIndex } from "./shards.js";
-import type { Attempt } from "./transport.js";
+import type { Snapshot } from "./stream-decode.js";
+import { sizeBound } from "./stream-encode.js";
+import { type Attempt, serverDeadlineMs } from "./transport.js";
 
 /** The option `timeoutMs` applies to each page. */
 export interface RangeOptions extends CallOptions {
@@ -68,14 +70,27 @@ export class Reader {
     private readonly namespace: string,
   ) {}
 
-  /** Reads keys of one shard, or of any shards in a namespace with transactions, at one moment. `token` is the position of that moment. */
-  async snapshot(keys: Buffer[], call: Call): Promise<{ objects: (StoredObject | undefined)[]; token: Position }> {
+  /** Reads keys of one shard, or of any shards in a namespace with transactions, at one moment. */
+  async snapshot(keys: Buffer[], call: Call): Promise<Snapshot> {
     const { sender, namespace } = this;
-    const ending = await retryAtPrimary(sender, call, namespace, keys, (attempt) =>
-      sender.transport.unary(Objects.method.read, { namespace, keys, site: sender.site, deadlineMs: serverDeadlineMs(attempt) }, attempt),
-    );
+    const { site, transport } = sender;
+    const bytes = sizeBound(namespace, site, keys.length, sizeOf(keys), false);
+    const request = { namespace, site, keys, write: undefined, bytes };
+    const ending = await retryAtPrimary(sender, call, request, (attempt) => {
+      const response = transport.send(request, attempt) as Promise<Snapshot>;
+      return keys.length === 1 ? response : response.catch((failure: unknown) => this.#readOutsideStream(keys, call, attempt, failure));
+    });
     if (ending.failure) throw new NotApplied(ending.failure);
-    return { objects: ending.response.objects.map(({ object }) => object && decodeObject(object)), token: toPosition(ending.response.token) };
+    return ending.response;
+  }
+
+  /** A stream has a lower limit for the response to a read of several keys. */
+  async #readOutsideStream(keys: Buffer[], call: Call, attempt: Attempt, failure: unknown): Promise<Snapshot> {
+    if (!(failure instanceof Failure) || failure.reason !== "TOO_LARGE") throw failure;
+    const rest = { ...attempt, timeoutMs: Math.max(Math.min(attempt.timeoutMs, Math.floor(call.remainingMs())), 1) };
+    const request = { namespace: this.namespace, keys, site: this.sender.site, deadlineMs: serverDeadlineMs(rest) };
+    const { objects, token, node } = await this.sender.transport.unary(Objects.method.read, request, rest);
+    return { kind: "read", objects: objects.map(({ object }) => object && decodeObject(object)), position: toPosition(token), node };
   }
 
   /** Like `snapshot`, but may split a large read. */
@@ -134,7 +149,7 @@ export class Reader {
   async #readAcrossShards(keys: Buffer[], call: Call): Promise<(StoredObject | undefined)[] | undefined> {
     const { sender, namespace } = this;
     try {
-      const response = await retryRead(sender, call, (attempt) =>
+      const response = await retryReadInTurn(sender, call, sizeOf(keys), (attempt) =>
         sender.transport.unary(Objects.method.readMany, { namespace, keys, deadlineMs: serverDeadlineMs(attempt) }, attempt).catch((error: unknown) => {
           if (!isUnimplemented(error)) throw error;
         }),
@@ -200,7 +215,7 @@ export class Reader {
 
   /** Returns `undefined` if the request assumes a number of shards, and the namespace has more. */
   #page<T>(shardCount: number, call: Call, send: (attempt: Attempt) => Promise<T>): Promise<T | undefined> {
-    return retryRead(this.sender, call, (attempt) =>
+    return retryReadInTurn(this.sender, call, 0, (attempt) =>
       send(attempt).catch(async (error: unknown) => {
         const mayHaveGrown = shardCount > 0 && error instanceof Failure && error.reason === "STARTING";
         if (mayHaveGrown && (await readLayout(this.sender, this.namespace, call)).shardCount > shardCount) return undefined;
@@ -266,6 +281,10 @@ export class Reader {
     await Promise.all(Array.from({ length: Math.min(CONCURRENT_READS_MAX, batches.length) }, work));
     return found;
   }
+}
+
+function sizeOf(keys: readonly Buffer[]): number {
+  return keys.reduce((sum, key) => sum + key.length, 0);
 }
 
 function isUnimplemented(error: unknown): boolean {

@@ -3,6 +3,7 @@
 import type { Call } from "./call.js";
 import { NotApplied } from "./errors.js";
 import { Failure } from "./failure.js";
+import type { Gate } from "./gate.js";
 import type { Routes } from "./routes.js";
 import type { Attempt, Transport } from "./transport.js";
 
@@ -11,6 +12,8 @@ export interface Sender {
   readonly transport: Transport;
   /** Undefined if direct routing is off. */
   readonly routes: Routes | undefined;
+  /** The gate for calls whose primary is unknown. */
+  readonly gate: Gate;
   /** The caller's site, or the empty string. */
   readonly site: string;
   readonly timeoutMs: number;
@@ -75,7 +78,10 @@ export async function retryRead<T>(sender: Sender, call: Call, send: (attempt: A
   return ending.response;
 }
 
-/** Returns the server's time limit. It is shorter than the attempt's, so that the server's reason arrives in time. */
-export function serverDeadlineMs(attempt: Attempt): number {
-  return Math.ceil(attempt.timeoutMs * 0.9);
+/** Like `retryRead`, within the limit on calls in flight. `send` must not wait for that limit again. */
+export async function retryReadInTurn<T>(sender: Sender, call: Call, bytes: number, send: (attempt: Attempt) => Promise<T>): Promise<T> {
+  const { gate, transport } = sender;
+  const failure = gate.tryEnter(bytes, false) ? undefined : await gate.enter(bytes, transport, call);
+  if (failure) throw new NotApplied(failure);
+  return retryRead(sender, call, send).finally(() => gate.leave(bytes));
 }

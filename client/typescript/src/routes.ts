@@ -1,6 +1,7 @@
 // A client's knowledge of where the primaries are, and which nodes it can reach.
 
 import { now } from "./clock.js";
+import { Gate } from "./gate.js";
 import type { RouteResponse } from "./generated/understudy/v1/naming_pb.js";
 import { shardIndex } from "./shards.js";
 import { isAddress, type NodeAddress } from "./transport.js";
@@ -31,9 +32,9 @@ class Schedule {
     call().then(finish, () => finish(false));
   }
 
-  onSuccess(): void {
+  onSuccess(time = now()): void {
     this.#pauseMs = PAUSE_MS_FIRST;
-    this.#due = now() + PAUSE_MS_FIRST;
+    this.#due = time + PAUSE_MS_FIRST;
   }
 
   onFailure(): void {
@@ -45,26 +46,28 @@ class Schedule {
 /** A node at the address that it advertises. */
 export class Node {
   readonly probes = new Schedule();
+  readonly gate = new Gate();
   #usableUntil = 0;
 
   constructor(readonly location: NodeAddress) {}
 
-  get isUsable(): boolean {
-    return now() < this.#usableUntil;
+  markUsable(time = now()): void {
+    this.#usableUntil = time + SILENCE_MS_MAX;
   }
 
-  markUsable(): void {
-    this.#usableUntil = now() + SILENCE_MS_MAX;
-  }
-
-  onRequestSent(): void {
-    this.#usableUntil = Math.min(this.#usableUntil, now() + STALL_MS_MAX);
+  /** Returns whether a request may go straight to this node, and then counts it as sent. */
+  beginRequest(): boolean {
+    const time = now();
+    if (time >= this.#usableUntil) return false;
+    this.#usableUntil = Math.min(this.#usableUntil, time + STALL_MS_MAX);
+    return true;
   }
 
   onRequestSuccess(): void {
     // Only a request resets the pause, because an address may pass every probe and fail every request.
-    this.probes.onSuccess();
-    this.markUsable();
+    const time = now();
+    this.probes.onSuccess(time);
+    this.markUsable(time);
   }
 
   onRequestFailure(): void {

@@ -11,57 +11,68 @@
 import { type Call, RETRY_MS_MIN } from "./call.js";
 import { Failure } from "./failure.js";
 import { Naming } from "./generated/understudy/v1/naming_pb.js";
-import type { ExecuteResponse, ReadResponse } from "./generated/understudy/v1/objects_pb.js";
-import { asBuffer } from "./object.js";
 import { type Ending, retry, type Sender } from "./retry.js";
 import type { Node, Route } from "./routes.js";
-import type { Attempt, Transport } from "./transport.js";
+import type { Executed, Snapshot } from "./stream-decode.js";
+import type { Request } from "./stream-encode.js";
+import type { Attempt } from "./transport.js";
 
 const BACKGROUND_TIMEOUT_MS = 2000;
 /** A call with less time could not fall back to an endpoint, so it starts there. */
 const DIRECT_MS_MIN = 4 * RETRY_MS_MIN;
 
-/** Like `retry`, for a request with these keys. It belongs to the shard of the bytewise smallest key. */
-export async function retryAtPrimary<T extends ExecuteResponse | ReadResponse>(
-  sender: Sender,
-  call: Call,
-  namespace: string,
-  keys: readonly Uint8Array[],
-  send: (attempt: Attempt) => Promise<T>,
-): Promise<Ending<T>> {
-  const { transport, routes } = sender;
-  const remainingMs = call.remainingMs();
-  if (!routes || keys.length === 0 || !transport.canProbe() || remainingMs < DIRECT_MS_MIN) return retry(sender, call, send);
-  const route = routes.route(namespace);
-  if (route.isStale) route.lookups.run(() => lookUp(sender, namespace, route));
-  const location = route.primaryOf(asBuffer(keys.reduce((smallest, key) => (Buffer.compare(key, smallest) < 0 ? key : smallest))));
-  const node = location && routes.node(location);
-  let ending: Ending<T> | undefined;
-  let mayHaveRun = false;
-  if (location && node?.isUsable) {
-    const timeoutMs = Math.min(sender.attemptTimeoutMs, Math.floor(remainingMs / 2));
-    node.onRequestSent();
-    try {
-      ending = { response: await send({ address: location.address, node: location, timeoutMs, signal: call.signal }) };
-      node.onRequestSuccess();
-    } catch (failure) {
-      if (!(failure instanceof Failure)) throw failure;
-      mayHaveRun = failure.mayHaveRun;
-      if (!failure.isRetryable) return { failure, mayHaveRun };
-      node.onRequestFailure();
-      route.isStale = true;
-    }
-  } else {
-    node?.probes.run(() => probe(transport, route, node));
+/** Like `retry`, for a read or a write. `send` makes one attempt. */
+export async function retryAtPrimary<T extends Executed | Snapshot>(sender: Sender, call: Call, request: Request, send: (attempt: Attempt) => Promise<T>): Promise<Ending<T>> {
+  const { transport } = sender;
+  let node = primaryOf(sender, request, call);
+  // Each node has its own gate, so that a failover does not hold up the calls for other nodes. A lock's renewal must not wait at all.
+  const { gate } = node ?? sender;
+  if (!gate.tryEnter(request.bytes, request.write?.content.isOfLock === true)) {
+    const failure = await gate.enter(request.bytes, transport, call);
+    if (failure) return { failure, mayHaveRun: false };
+    node = primaryOf(sender, request, call);
   }
-  ending ??= await retry(sender, call, send);
-  if (ending.failure) return { failure: ending.failure, mayHaveRun: mayHaveRun || ending.mayHaveRun };
-  if (responder(ending.response) !== location?.node) route.isStale = true;
-  return ending;
+  try {
+    let ending: Ending<T> | undefined;
+    let mayHaveRun = false;
+    if (node?.beginRequest()) {
+      const timeoutMs = Math.min(sender.attemptTimeoutMs, Math.floor(call.remainingMs() / 2));
+      try {
+        ending = { response: await send({ address: node.location.address, node: node.location, timeoutMs, signal: call.signal }) };
+        node.onRequestSuccess();
+      } catch (failure) {
+        if (!(failure instanceof Failure)) throw failure;
+        mayHaveRun = failure.mayHaveRun;
+        if (!failure.isRetryable) return { failure, mayHaveRun };
+        node.onRequestFailure();
+        markStale(sender, request);
+      }
+    } else if (node) {
+      probe(sender, request, node);
+    }
+    ending ??= await retry(sender, call, send);
+    if (ending.failure) return { failure: ending.failure, mayHaveRun: mayHaveRun || ending.mayHaveRun };
+    if (ending.response.node !== node?.location.node && (node || call.remainingMs() >= DIRECT_MS_MIN)) markStale(sender, request);
+    return ending;
+  } finally {
+    gate.leave(request.bytes);
+  }
 }
 
-function responder(response: ExecuteResponse | ReadResponse): bigint {
-  return "primaryNode" in response ? response.primaryNode : response.node;
+/** A request belongs to the shard of its bytewise smallest key. */
+function primaryOf(sender: Sender, { namespace, keys }: Request, call: Call): Node | undefined {
+  const { transport, routes } = sender;
+  if (!routes || keys.length === 0 || !transport.canProbe() || call.remainingMs() < DIRECT_MS_MIN) return undefined;
+  const route = routes.route(namespace);
+  if (route.isStale) route.lookups.run(() => lookUp(sender, namespace, route));
+  const location = route.primaryOf(keys.reduce(smaller));
+  return location && routes.node(location);
+}
+
+const smaller = (a: Buffer, b: Buffer) => (a === b || a.compare(b) < 0 ? a : b);
+
+function markStale({ routes }: Sender, { namespace }: Request): void {
+  if (routes) routes.route(namespace).isStale = true;
 }
 
 async function lookUp({ transport, site }: Sender, namespace: string, route: Route): Promise<boolean> {
@@ -76,10 +87,12 @@ async function lookUp({ transport, site }: Sender, namespace: string, route: Rou
   }
 }
 
-async function probe(transport: Transport, route: Route, node: Node): Promise<boolean> {
-  const isExpectedNode = await transport.probe(node.location, BACKGROUND_TIMEOUT_MS);
-  if (isExpectedNode) node.markUsable();
-  // The node may have moved to another address.
-  else route.isStale = true;
-  return isExpectedNode;
+function probe(sender: Sender, request: Request, node: Node): void {
+  node.probes.run(async () => {
+    const isExpectedNode = await sender.transport.probe(node.location, BACKGROUND_TIMEOUT_MS);
+    if (isExpectedNode) node.markUsable();
+    // The node may have moved to another address.
+    else markStale(sender, request);
+    return isExpectedNode;
+  });
 }

@@ -10,13 +10,15 @@ const IDLE_MS_MAX = 3_600_000;
  * A session is replaced when it is this far ahead of its oldest open request. A shard keeps 10,000 outcomes for each client
  * by default, so more writes in the same session would push out the outcome that a retry needs.
  */
-const OPEN_SPAN_MAX = 4096n;
+const OPEN_SPAN_MAX = 4096;
 
 export class Session {
   readonly clientId: Uint8Array;
-  #last = 0n;
-  /** The sequence numbers without a known outcome, in ascending order. */
-  readonly #open = new Set<bigint>();
+  /** No request up to this sequence number is open. */
+  answeredUpto = 0;
+  #last = 0;
+  /** The sequence numbers without a known outcome. */
+  readonly #open = new Set<number>();
 
   /** Creates a UUIDv7 with the given time. */
   constructor(timeMs: number) {
@@ -27,22 +29,18 @@ export class Session {
     this.clientId = id;
   }
 
-  begin(): bigint {
+  begin(): number {
     this.#open.add(++this.#last);
     return this.#last;
   }
 
-  finish(sequence: bigint): void {
+  finish(sequence: number): void {
     this.#open.delete(sequence);
-  }
-
-  answeredUpto(): bigint {
-    const [oldest] = this.#open;
-    return oldest === undefined ? this.#last : oldest - 1n;
+    while (this.answeredUpto < this.#last && !this.#open.has(this.answeredUpto + 1)) this.answeredUpto++;
   }
 
   isFull(): boolean {
-    return this.#last - this.answeredUpto() >= OPEN_SPAN_MAX;
+    return this.#last - this.answeredUpto >= OPEN_SPAN_MAX;
   }
 }
 

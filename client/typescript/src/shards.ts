@@ -6,9 +6,12 @@ const CRC32C_TABLE = Uint32Array.from({ length: 256 }, (_, byte) => {
   return crc;
 });
 
+/** On a short key, it is several times faster than the method of `Buffer`. */
+const indexOf = (key: Buffer, byte: number, from: number) => Uint8Array.prototype.indexOf.call(key, byte, from);
+
 export function crc32c(bytes: Uint8Array): number {
   let crc = ~0;
-  for (const byte of bytes) crc = (CRC32C_TABLE[(crc ^ byte) & 0xff] ?? 0) ^ (crc >>> 8);
+  for (let index = 0; index < bytes.length; index++) crc = (CRC32C_TABLE[(crc ^ (bytes[index] ?? 0)) & 0xff] ?? 0) ^ (crc >>> 8);
   return ~crc >>> 0;
 }
 
@@ -24,7 +27,7 @@ export function shardsOfPrefix(prefix: Buffer, shardCount: number): number[] {
 
 /** Returns the text between the first `{` and the next `}`, unless it is empty. */
 function tagOf(key: Buffer): Buffer | undefined {
-  const open = key.indexOf("{");
-  const close = open < 0 ? -1 : key.indexOf("}", open);
+  const open = indexOf(key, 0x7b, 0);
+  const close = open < 0 ? -1 : indexOf(key, 0x7d, open);
   return close > open + 1 ? key.subarray(open + 1, close) : undefined;
 }

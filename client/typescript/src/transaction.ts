@@ -209,7 +209,7 @@ export class Transaction {
   }
 
   #name(options: ComponentOptions, ...otherOptions: string[]): Buffer {
-    checkOptions(options, ["name", ...otherOptions]);
+    checkOptions(options, ["name"], otherOptions);
     return this.#count(toName(options.name));
   }
 

@@ -1,15 +1,19 @@
 // The connections to the endpoints and to advertised nodes. Each method that sends makes exactly one attempt.
 
+import type { OutgoingHttpHeaders } from "node:http2";
 import { create, type DescMessage, fromBinary, type MessageInitShape, type MessageShape, toBinary } from "@bufbuild/protobuf";
-import { EmptySchema } from "@bufbuild/protobuf/wkt";
-import * as grpc from "@grpc/grpc-js";
 import { onAbort } from "./abort.js";
+import type { Channel } from "./channel.js";
+import { startTimer } from "./clock.js";
 import { Connections } from "./connections.js";
-import { Dialer, isConnected } from "./dialer.js";
+import { Dialer } from "./dialer.js";
 import { Failure } from "./failure.js";
 import { invalid, tooLarge } from "./input.js";
-import { checkReachable } from "./reachable.js";
-import { failureOf } from "./status.js";
+import { Pipe } from "./pipe.js";
+import type { Rpc } from "./rpc.js";
+import { Code, failureOf, type Status } from "./status.js";
+import type { Executed, Snapshot } from "./stream-decode.js";
+import type { Request } from "./stream-encode.js";
 import { type TlsOptions, toSecureContext } from "./tls.js";
 
 export interface SecurityOptions {
@@ -46,23 +50,26 @@ export interface Attempt {
   signal: AbortSignal | undefined;
 }
 
+/** Returns the server's time limit. It is shorter than the attempt's, so that the server's reason arrives in time. */
+export function serverDeadlineMs({ timeoutMs }: Pick<Attempt, "timeoutMs">): number {
+  return Math.ceil(timeoutMs * 0.9);
+}
+
 /** A server limits the concurrent streams of one connection, and further streams would wait. */
 export const STREAMS_PER_CONNECTION = 64;
 const ENDPOINTS_MAX = 1000;
 const CLUSTER_HEADER = "understudy-cluster-id";
 const MEMBER_HEADER = "understudy-member-id";
-/** The library reads only the headers of the response. */
-const HEALTH = { name: "Check", parent: { typeName: "grpc.health.v1.Health" }, input: EmptySchema, output: EmptySchema };
 const ENDPOINT = /^(?:(https?):\/\/)?([\w.-]{1,253}|\[[\da-fA-F:.]{2,45}\]):(\d{1,5})\/?$/;
-/** gRPC closes an unused connection to an advertised address after this time. */
-const NODE_CHANNEL_OPTIONS: grpc.ChannelOptions = { "grpc.client_idle_timeout_ms": 60_000 };
+/** An unused connection to an advertised address closes after this time. */
+const NODE_IDLE_MS_MAX = 60_000;
 
 /** The state that a client's transport shares with the transports of its watches and followers. */
 interface Shared {
   readonly addresses: readonly string[];
   readonly dialer: Dialer;
-  readonly token: string | undefined;
-  clusterId: string | undefined;
+  /** The token, and the cluster's id once it is known. The object is replaced when it changes. */
+  headers: Readonly<Record<string, string>>;
   preferred: number;
 }
 
@@ -70,7 +77,7 @@ export class Transport {
   readonly #shared: Shared;
   readonly #connections: Connections;
   /** The channels that have passed a probe, by the key of their node. */
-  readonly #nodeChannels = new Map<string, grpc.Client>();
+  readonly #nodeChannels = new Map<string, Channel>();
   readonly #calls = new Set<{ cancel(): void }>();
   #isClosed = false;
   #leaveParent: (() => void) | undefined;
@@ -92,7 +99,8 @@ export class Transport {
     const addresses = [...new Set(endpoints.map((endpoint) => toAddress(endpoint, tls ? "https" : "http")))];
     const dialer = new Dialer(tls ? toSecureContext(tls) : undefined);
     const preferred = Math.floor(Math.random() * addresses.length);
-    return new Transport({ addresses, dialer, token: token?.trim(), clusterId, preferred });
+    const headers = { ...(token && { authorization: `Bearer ${token.trim()}` }), ...(clusterId && { [CLUSTER_HEADER]: clusterId }) };
+    return new Transport({ addresses, dialer, headers, preferred });
   }
 
   /** Returns a transport with its own connections, so that a stream with a slow reader cannot stall other calls. */
@@ -110,7 +118,7 @@ export class Transport {
   /** Returns all addresses, beginning with the preferred one. */
   addresses(): string[] {
     const { addresses, preferred } = this.#shared;
-    return [...addresses.slice(preferred), ...addresses.slice(0, preferred)];
+    return addresses.slice(preferred).concat(addresses.slice(0, preferred));
   }
 
   /** Makes later calls begin at another address. */
@@ -121,49 +129,42 @@ export class Transport {
 
   /** A probe needs the cluster's id. The id is unknown before the first response, and old nodes send none. */
   canProbe(): boolean {
-    return this.#shared.clusterId !== undefined;
+    return CLUSTER_HEADER in this.#shared.headers;
   }
 
   /** Connects to an advertised address, and keeps the connection if it leads to this node of this cluster. Sends no token. */
   async probe({ node, address, key }: NodeAddress, timeoutMs: number): Promise<boolean> {
     if (this.cancellation(undefined, "no")) return false;
-    for (const [other, channel] of this.#nodeChannels) if (!isConnected(channel)) this.#disconnect(other, channel);
-    let channel = this.#nodeChannels.get(key);
-    if (!channel) {
-      const check = checkReachable(address, this.#shared.dialer.secureContext, timeoutMs);
-      const isReachable = await check.isReachable.finally(this.#track(check, undefined));
-      if (!isReachable || this.cancellation(undefined, "no")) return false;
-      channel = this.#shared.dialer.open(address, NODE_CHANNEL_OPTIONS);
-    }
-    const headers = await this.#identify(channel, timeoutMs);
-    const isExpected = headers[CLUSTER_HEADER] === this.#shared.clusterId?.toLowerCase() && headers[MEMBER_HEADER] === `node-${node.toString()}`;
-    if (!isExpected || this.cancellation(undefined, "no")) {
-      this.#nodeChannels.delete(key);
-      channel.close();
-      return false;
-    }
-    // A channel that was closed during the probe is harmless, because an attempt checks the connection first.
-    this.#nodeChannels.set(key, channel);
-    return true;
+    for (const [other, { state }] of this.#nodeChannels) if (state !== "ready") this.#nodeChannels.delete(other);
+    const channel = this.#nodeChannels.get(key) ?? this.#connections.open(address, NODE_IDLE_MS_MAX);
+    // No node has the id 0. So a server refuses the call with its own ids before it asks for credentials, and its audit log
+    // records no unauthenticated call.
+    const { rpc, status } = await this.#call(channel, "/grpc.health.v1.Health/Check", { [MEMBER_HEADER]: "node-0" }, new Uint8Array(), { address, timeoutMs, signal: undefined });
+    const headers = { ...rpc.responseHeaders, ...status.headers };
+    const isExpected = headers[CLUSTER_HEADER] === this.#shared.headers[CLUSTER_HEADER]?.toLowerCase() && headers[MEMBER_HEADER] === `node-${node.toString()}`;
+    if (isExpected) this.#nodeChannels.set(key, channel);
+    else channel.retire();
+    return isExpected;
   }
 
-  unary<I extends DescMessage, O extends DescMessage>(method: Method<I, O>, request: MessageInitShape<I>, attempt: Attempt) {
-    return new Promise<MessageShape<O>>((resolve, reject) => {
-      const channel = this.#channel(attempt);
-      let headers: grpc.Metadata | undefined;
-      const options = { deadline: Date.now() + attempt.timeoutMs };
-      const call = channel.makeUnaryRequest(...codec(method), request, this.#headers(), options, (error, response) => {
-        release();
-        if (response && !error) {
-          this.#pinCluster(headers);
-          resolve(response);
-        } else {
-          reject(error ? this.#failure(attempt, channel, error) : Failure.local("NO_RESPONSE", "the response is empty", "unknown"));
-        }
-      });
-      call.on("metadata", (metadata: grpc.Metadata) => (headers = metadata));
-      const release = this.#track(call, attempt.signal, this.#connections.use(channel));
-    });
+  /** Sends a read or a write on the connection's pipe. It may also throw a failure synchronously. */
+  send(request: Request, attempt: Attempt): Promise<Snapshot | Executed> {
+    const channel = this.#channel(attempt);
+    const { headers } = this.#shared;
+    // Only the start of a stream names the expected cluster.
+    if (channel.pipe?.headers !== headers) {
+      channel.pipe?.drain();
+      channel.pipe = new Pipe(channel, headers, { onSuccess: (rpc) => this.#pinCluster(rpc), onFailure: (attempt, failure) => this.#failure(attempt, channel, failure) });
+    }
+    return channel.pipe.send(request, attempt);
+  }
+
+  async unary<I extends DescMessage, O extends DescMessage>(method: Method<I, O>, request: MessageInitShape<I>, attempt: Attempt): Promise<MessageShape<O>> {
+    const channel = this.#channel(attempt);
+    const { rpc, status, response } = await this.#call(channel, pathOf(method), this.#shared.headers, encode(method, request), attempt, (message) => fromBinary(method.output, message));
+    if (status.code !== Code.OK || !response) throw this.#failure(attempt, channel, failureOf(attempt.address, status, rpc.stream !== undefined));
+    this.#pinCluster(rpc);
+    return response;
   }
 
   /** Yields a stream's messages. The attempt's timeout applies to the first message, and `idleMs` to each later one. */
@@ -174,27 +175,41 @@ export class Transport {
     idleMs: number | undefined,
   ): AsyncGenerator<MessageShape<O>, void> {
     const channel = this.#channel(attempt);
-    const call = channel.makeServerStreamRequest(...codec(method), request, this.#headers());
-    const release = this.#track(call, attempt.signal, this.#connections.use(channel, call));
-    let headers: grpc.Metadata | undefined;
-    call.on("metadata", (metadata: grpc.Metadata) => (headers = metadata));
-    // A cancelled call emits an error, which would end the process if the iterator had already removed its listener.
-    call.on("error", () => undefined);
-    const onSilence = () => call.destroy(new Failure("NO_RESPONSE", `${attempt.address}: the stream is silent`, {}, true));
-    let timer: NodeJS.Timeout | undefined = setTimeout(onSilence, attempt.timeoutMs);
+    const [body, messages] = [encode(method, request), [] as MessageShape<O>[]];
+    let ending: Status | undefined;
+    let wake: (() => void) | undefined;
+    const listener = {
+      onWritable: () => rpc.sendLast(body),
+      onMessage(message: Buffer) {
+        if (messages.push(fromBinary(method.output, Buffer.from(message))) > 1) rpc.stream?.pause();
+        wake?.();
+      },
+      onEnd(status: Status) {
+        ending = status;
+        release();
+        wake?.();
+      },
+    };
+    const rpc: Rpc = channel.call(pathOf(method), this.#shared.headers, listener, true);
+    const release = this.#track(rpc, attempt.signal);
     try {
-      for await (const message of call) {
-        clearTimeout(timer);
-        this.#pinCluster(headers);
-        yield message as MessageShape<O>;
-        timer = idleMs === undefined ? undefined : setTimeout(onSilence, idleMs);
+      for (let timeoutMs: number | undefined = attempt.timeoutMs; ; timeoutMs = idleMs) {
+        if (messages.length === 0 && !ending) {
+          const timer = timeoutMs === undefined ? undefined : startTimer(() => rpc.cancel("the stream is silent", Code.DEADLINE_EXCEEDED), timeoutMs);
+          rpc.stream?.resume();
+          await new Promise<void>((resolve) => (wake = resolve));
+          timer?.close();
+        }
+        const cancelled = this.cancellation(attempt.signal, "unknown");
+        if (cancelled) throw cancelled;
+        const message = messages.shift();
+        if (!message) break;
+        this.#pinCluster(rpc);
+        yield message;
       }
-    } catch (error) {
-      throw this.#failure(attempt, channel, error as Failure | grpc.ServiceError);
+      if (ending && ending.code !== Code.OK) throw this.#failure(attempt, channel, failureOf(attempt.address, ending, true));
     } finally {
-      clearTimeout(timer);
-      release();
-      call.cancel();
+      rpc.cancel();
     }
   }
 
@@ -204,7 +219,6 @@ export class Transport {
     this.#leaveParent?.();
     for (const call of this.#calls) call.cancel();
     this.#connections.close();
-    for (const channel of this.#nodeChannels.values()) channel.close();
     this.#nodeChannels.clear();
   }
 
@@ -220,73 +234,54 @@ export class Transport {
     return !this.#isClosed ? undefined : Failure.local("CANCELLED", "the client is closed", applied);
   }
 
-  #channel({ address, node, signal }: Attempt): grpc.Client {
+  #channel({ address, node, signal }: Attempt): Channel {
     const cancelled = this.cancellation(signal, "no");
     if (cancelled) throw cancelled;
-    if (node) {
-      const probed = this.#nodeChannels.get(node.key);
-      if (probed && isConnected(probed)) return probed;
-      if (probed) this.#disconnect(node.key, probed);
-      throw Failure.local("NO_RESPONSE", `${address}: the connection to the node is closed`, "no");
-    }
-    return this.#connections.to(address);
+    if (!node) return this.#connections.to(address);
+    const probed = this.#nodeChannels.get(node.key);
+    if (probed?.state === "ready") return probed;
+    throw Failure.local("NO_RESPONSE", `${address}: the connection to the node is closed`, "no");
   }
 
-  #disconnect(key: string, channel: grpc.Client): void {
-    if (this.#nodeChannels.get(key) !== channel) return;
-    this.#nodeChannels.delete(key);
-    channel.close();
-  }
-
-  /** Returns the headers with which a server responds to an empty call. */
-  #identify(channel: grpc.Client, timeoutMs: number): Promise<Record<string, unknown>> {
-    // No node has the id 0. So a server refuses the call with its own ids before it asks for credentials, and its audit log
-    // records no unauthenticated call.
-    const expected = new grpc.Metadata();
-    expected.set(MEMBER_HEADER, "node-0");
-    return new Promise((resolve) => {
-      let headers = {};
-      const call = channel.makeUnaryRequest(...codec(HEALTH), {}, expected, { deadline: Date.now() + timeoutMs }, (error) => {
-        release();
-        resolve({ ...headers, ...error?.metadata.getMap() });
+  /** Makes a call with one request and one response. */
+  #call<T>(channel: Channel, path: string, headers: OutgoingHttpHeaders, request: Uint8Array, { timeoutMs, signal }: Attempt, decode?: (message: Buffer) => T) {
+    return new Promise<{ rpc: Rpc; status: Status; response: T | undefined }>((resolve) => {
+      let response: T | undefined;
+      const rpc: Rpc = channel.call(path, { ...headers, "grpc-timeout": `${Math.ceil(timeoutMs)}m` }, {
+        onWritable: () => rpc.sendLast(request),
+        onMessage: (message) => (response = decode?.(message)),
+        onEnd(status) {
+          timer.close();
+          release();
+          resolve({ rpc, status, response });
+        },
       });
-      call.on("metadata", (metadata: grpc.Metadata) => (headers = metadata.getMap()));
-      const release = this.#track(call, undefined);
+      const timer = startTimer(() => rpc.cancel("the attempt has timed out", Code.DEADLINE_EXCEEDED), timeoutMs);
+      const release = this.#track(rpc, signal);
     });
   }
 
-  #headers(): grpc.Metadata {
-    const { token, clusterId } = this.#shared;
-    const headers = new grpc.Metadata();
-    if (token !== undefined) headers.set("authorization", `Bearer ${token}`);
-    if (clusterId !== undefined) headers.set(CLUSTER_HEADER, clusterId);
-    return headers;
-  }
-
-  #pinCluster(headers: grpc.Metadata | undefined): void {
-    this.#shared.clusterId ??= headers?.get(CLUSTER_HEADER)[0]?.toString();
+  #pinCluster({ responseHeaders }: Rpc): void {
+    const id = this.canProbe() ? undefined : responseHeaders[CLUSTER_HEADER];
+    if (typeof id === "string") this.#shared.headers = { ...this.#shared.headers, [CLUSTER_HEADER]: id };
   }
 
   /** Lets the signal and `close` cancel the call, until the returned function is called. */
-  #track(call: { cancel(): void }, signal: AbortSignal | undefined, onRelease?: () => void): () => void {
+  #track(call: { cancel(): void }, signal: AbortSignal | undefined): () => void {
     this.#calls.add(call);
     const stopListening = onAbort(signal, () => call.cancel());
     return () => {
       this.#calls.delete(call);
       stopListening();
-      onRelease?.();
     };
   }
 
-  #failure({ address, node, signal }: Attempt, channel: grpc.Client, error: Failure | grpc.ServiceError): Failure {
-    const isWrongServer = !(error instanceof Failure) && error.metadata.get("understudy-mismatch").length > 0;
-    const failure = this.cancellation(signal, "unknown") ?? (error instanceof Failure ? error : failureOf(address, error));
-    if (node) {
-      // gRPC would otherwise reconnect to an advertised address on its own.
-      if (isWrongServer || failure.reason === "NO_RESPONSE") this.#disconnect(node.key, channel);
-    } else if (isWrongServer || failure.blamesNode) {
-      this.#connections.retire(channel, isWrongServer);
-    }
+  /** Leaves the connection if it may be the cause, and returns the failure for the caller. */
+  #failure({ node, signal }: Attempt, channel: Channel, failure: Failure): Failure {
+    const cancelled = this.cancellation(signal, failure.mayHaveRun ? "unknown" : "no");
+    if (cancelled) return cancelled;
+    if (node && (failure.isWrongServer || failure.reason === "NO_RESPONSE")) channel.retire();
+    if (!node && (failure.isWrongServer || failure.blamesNode)) this.#connections.retire(channel, failure.isWrongServer);
     return failure;
   }
 }
@@ -297,13 +292,12 @@ export function isAddress(text: string): boolean {
   return host !== undefined && text === `${host}:${Number(port)}` && Number(port) >= 1 && Number(port) <= 65_535;
 }
 
-/** Returns the path, the encoder and the decoder of a method. */
-function codec<I extends DescMessage, O extends DescMessage>({ parent, name, input, output }: Method<I, O>) {
-  const encode = (request: MessageInitShape<I>) => {
-    const bytes = toBinary(input, create(input, request));
-    return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
-  };
-  return [`/${parent.typeName}/${name}`, encode, (bytes: Buffer) => fromBinary(output, bytes)] as const;
+function pathOf({ parent, name }: Method<DescMessage, DescMessage>): string {
+  return `/${parent.typeName}/${name}`;
+}
+
+function encode<I extends DescMessage>({ input }: Method<I, DescMessage>, request: MessageInitShape<I>): Uint8Array {
+  return toBinary(input, create(input, request));
 }
 
 function toAddress(endpoint: string, expectedScheme: string): string {

@@ -7,9 +7,9 @@ import { acrossGrowths } from "./growth.js";
 import { type Position, toPosition } from "./position.js";
 import type { Layout } from "./reads.js";
 import { checkCancelled, IDLE_MS_MAX, newCall, reconnecting, type Source, toPrefix } from "./reconnect.js";
-import { retryRead, serverDeadlineMs } from "./retry.js";
+import { retryRead } from "./retry.js";
 import { shardsOfPrefix } from "./shards.js";
-import type { Attempt } from "./transport.js";
+import { type Attempt, serverDeadlineMs } from "./transport.js";
 
 export type WatchEvent = ChangeEvent | GapEvent | ProgressEvent;
 

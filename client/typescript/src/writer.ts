@@ -3,14 +3,16 @@
 import { Call, type CallOptions, retryCall } from "./call.js";
 import { type Content, keysOf } from "./content.js";
 import { type ErrorDetails, NotApplied, OutcomeUnknown } from "./errors.js";
-import { Level, Objects } from "./generated/understudy/v1/objects_pb.js";
+import { Level } from "./generated/understudy/v1/objects_pb.js";
 import { Outcome_Status } from "./generated/understudy/v1/types_pb.js";
 import { type Bytes, toIdempotencyKey } from "./input.js";
 import { Lines } from "./lines.js";
 import { isResponseLost } from "./lost-response.js";
-import { type Sender, serverDeadlineMs } from "./retry.js";
+import type { Sender } from "./retry.js";
 import { retryAtPrimary } from "./routing.js";
-import { type Session, Sessions } from "./sessions.js";
+import { Sessions } from "./sessions.js";
+import type { Executed } from "./stream-decode.js";
+import { sizeBound, type WriteId } from "./stream-encode.js";
 import { decodeWritten, type Written } from "./written.js";
 
 /** The time for which the release of locks can keep the process alive after `close`. It has to allow for a silent endpoint. */
@@ -19,14 +21,12 @@ const CLEANUP_LIMITS = { timeoutMs: 2000, attemptTimeoutMs: 700 };
 /** Turns the outcome into the result of the caller's method. `OutcomeUnknown.retry` runs the same function. */
 export type Finish<T> = (written: Written, call: Call, isInSync: boolean) => T | Promise<T>;
 
-type Id = { session: Session; sequence: bigint } | { session?: undefined; idempotencyKey: Uint8Array };
-
 interface Write<T> {
   readonly content: Content;
-  readonly id: Id;
+  readonly id: WriteId;
   readonly finish: Finish<T>;
   /** The result of `finish`, which may send further writes and therefore must not run again in a second retry. */
-  result?: Promise<T>;
+  result?: T | Promise<T>;
 }
 
 export class Writer {
@@ -72,7 +72,7 @@ export class Writer {
     });
   }
 
-  #newId(): Id {
+  #newId(): WriteId {
     const session = this.#sessions.current();
     return { session, sequence: session.begin() };
   }
@@ -80,14 +80,11 @@ export class Writer {
   /** `history` describes the id. A "replacement" is new as well, but is not replaced a second time. */
   async #send<T>(write: Write<T>, call: Call, history: "new" | "replacement" | "maybe-sent"): Promise<T> {
     const { id } = write;
-    const { namespace, ops, preconditions, implied, isOfLock } = write.content;
+    const { sender } = this;
+    const { namespace, implied, isOfLock, bytes } = write.content;
     const keys = keysOf(write.content);
-    const ending = await retryAtPrimary(this.sender, call, namespace, keys, (attempt) => {
-      const identity = id.session
-        ? { requestId: { clientId: id.session.clientId, sequence: id.sequence }, answeredUpto: id.session.answeredUpto() }
-        : { idempotencyKey: id.idempotencyKey };
-      return this.sender.transport.unary(Objects.method.execute, { namespace, ops, preconditions, site: this.sender.site, ...identity, deadlineMs: serverDeadlineMs(attempt) }, attempt);
-    });
+    const request = { namespace, site: sender.site, keys, write, bytes: sizeBound(namespace, sender.site, keys.length, bytes, true) };
+    const ending = await retryAtPrimary(sender, call, request, (attempt) => sender.transport.send(request, attempt) as Promise<Executed>);
 
     if (!ending.failure) {
       const { response } = ending;
@@ -97,12 +94,12 @@ export class Writer {
       if (response.conflict) {
         throw this.#unknown(write, { reason: "CONFLICT", message: "a failover cut off the write, and an operator has to resolve the conflict" });
       }
-      if (!response.outcome?.status || !(response.outcome.status in Outcome_Status)) {
+      if (!response.status || !(response.status in Outcome_Status)) {
         throw this.#unknown(write, { reason: "UNIMPLEMENTED", message: "this version of the library does not know the write's outcome" });
       }
       release(id);
-      const isInSync = response.level === Level.IN_SYNC;
-      return (write.result ??= Promise.resolve(response).then((response) => write.finish(decodeWritten(response, implied), call, isInSync)));
+      const isInSync = Level[response.level] === "IN_SYNC";
+      return (write.result ??= write.finish(decodeWritten(response, implied), call, isInSync));
     }
 
     const { failure } = ending;
@@ -115,7 +112,7 @@ export class Writer {
 
   #unknown<T>(write: Write<T>, details: ErrorDetails): OutcomeUnknown<T> {
     const resend = async (options: CallOptions = {}) => {
-      if (write.result) return write.result;
+      if (write.result !== undefined) return write.result;
       const call = retryCall(this.sender, options, (details) => this.#unknown(write, details));
       return this.#send(write, call, "maybe-sent");
     };
@@ -123,6 +120,6 @@ export class Writer {
   }
 }
 
-function release(id: Id): void {
+function release(id: WriteId): void {
   id.session?.finish(id.sequence);
 }

@@ -1,10 +1,10 @@
 // The outcome of a write, as callers see it.
 
 import { NotApplied } from "./errors.js";
-import type { ExecuteResponse } from "./generated/understudy/v1/objects_pb.js";
-import { type OpResult, Outcome_FailedOp, Outcome_Status } from "./generated/understudy/v1/types_pb.js";
-import { decodeObject, type StoredObject } from "./object.js";
-import { type Position, toPosition } from "./position.js";
+import { Outcome_FailedOp, Outcome_Status } from "./generated/understudy/v1/types_pb.js";
+import type { StoredObject } from "./object.js";
+import type { Position } from "./position.js";
+import type { Executed } from "./stream-decode.js";
 
 /**
  * The result of one operation. `add` returns the new counter, `append` the new length, and `get` the object or `undefined`.
@@ -27,35 +27,27 @@ export interface Written {
   readonly duplicate: boolean;
 }
 
-const OPERATION_FAILURES = new Map([
+const OPERATION_FAILURES = new Map<number, { reason: string; problem: string }>([
   [Outcome_FailedOp.WRONG_KIND, { reason: "WRONG_KIND", problem: "adds to bytes, or appends to a counter" }],
   [Outcome_FailedOp.OVERFLOW, { reason: "OVERFLOW", problem: "would overflow a signed 64-bit counter" }],
   [Outcome_FailedOp.TOO_LARGE, { reason: "TOO_LARGE", problem: "would make a value, an object or the log record too large" }],
 ]);
 
 /** Converts a response, without the results of `implied` operations. Throws `NotApplied` if an operation could not run. */
-export function decodeWritten({ outcome, pair, duplicate }: ExecuteResponse, implied: readonly number[]): Written {
-  const common = { position: toPosition(pair), duplicate };
-  if (outcome?.status === Outcome_Status.APPLIED) {
-    const results = outcome.results.filter((_, index) => !implied.includes(index)).map(decodeResult);
-    return { applied: true, failedCondition: undefined, results, ...common };
+export function decodeWritten({ status, results, failed, failedIndex, discarded, position, duplicate }: Executed, implied: readonly number[]): Written {
+  if (Outcome_Status[status] === "APPLIED") {
+    return { applied: true, failedCondition: undefined, results: implied.length === 0 ? results : results.filter((_, index) => !implied.includes(index)), position, duplicate };
   }
-  if (outcome?.status === Outcome_Status.CONDITION_FAILED) {
-    const notACounter = outcome.failed === Outcome_FailedOp.WRONG_KIND;
-    return { applied: false, failedCondition: outcome.failedIndex, ...(notACounter && { notACounter }), results: [], ...common };
+  if (Outcome_Status[status] === "CONDITION_FAILED") {
+    const notACounter = Outcome_FailedOp[failed] === "WRONG_KIND";
+    return { applied: false, failedCondition: failedIndex, ...(notACounter && { notACounter }), results: [], position, duplicate };
   }
-  if (outcome?.discarded) {
-    throw new NotApplied({ reason: "DISCARDED", message: "a failover cut off the write, and it was discarded" });
-  }
-  throw operationFailed(outcome?.failed ?? Outcome_FailedOp.UNSPECIFIED, outcome?.failedIndex ?? 0, implied);
+  if (discarded) throw new NotApplied({ reason: "DISCARDED", message: "a failover cut off the write, and it was discarded" });
+  throw operationFailed(failed, failedIndex, implied);
 }
 
-export function operationFailed(kind: Outcome_FailedOp, failedIndex: number, implied: readonly number[]): NotApplied {
+export function operationFailed(kind: number, failedIndex: number, implied: readonly number[]): NotApplied {
   const { reason, problem } = OPERATION_FAILURES.get(kind) ?? { reason: "FAILED", problem: "could not run" };
   const operation = String(failedIndex - implied.filter((index) => index <= failedIndex).length);
   return new NotApplied({ reason, message: `operation ${operation} ${problem}`, metadata: { operation } });
-}
-
-function decodeResult({ kind }: OpResult): Result {
-  return kind.case === "object" ? kind.value.object && decodeObject(kind.value.object) : kind.value;
 }

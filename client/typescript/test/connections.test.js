@@ -74,7 +74,7 @@ describe("behind a load balancer", { concurrency: true }, () => {
     // Each connection serves one more shard than the one before.
     const peers = [];
     const follow = ({ shard }, _, call) => {
-      if (!peers.includes(call.getPeer())) peers.push(call.getPeer());
+      if (!peers.includes(call.stream.session)) peers.push(call.stream.session);
       return shard < peers.length ? [{ through: { epoch: 1n, version: 1n } }] : [refusal("NO_PRIMARY")];
     };
     const { proxy, shop } = await startBalancer(t, { route: () => ({ shardCount: 7 }), follow });

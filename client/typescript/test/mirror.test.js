@@ -120,7 +120,7 @@ test("a mirror that may not follow the log catches up with a watch", async (t) =
 test("a mirror times out if a live stream never reaches the page", async (t) => {
   const watch = (_request, _n, call) => {
     const timer = setInterval(() => call.write(watched("progress", { positions: { 0: at("1.2") } })), 50);
-    call.on("cancelled", () => clearInterval(timer));
+    call.stream.on("close", () => clearInterval(timer));
     return [];
   };
   const { shop } = await scripted(t, { scan: () => page("1.5", "x"), follow: () => [refusal("PERMISSION_DENIED")], watch });

@@ -2,7 +2,6 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import grpc from "@grpc/grpc-js";
 import { NotApplied } from "understudy-client";
 import { collect, failure, next } from "./support/checks.js";
 import { lost, refusal, startFake } from "./support/fake.js";
@@ -43,7 +42,7 @@ test("count adds up its pages", async (t) => {
 });
 
 test("an old node refuses counts and reverse scans", async (t) => {
-  const { shop } = await startFake(t, { count: () => lost(grpc.status.UNIMPLEMENTED), scan: () => ({ objects: [{}] }) });
+  const { shop } = await startFake(t, { count: () => lost(12), scan: () => ({ objects: [{}] }) });
   await failure(shop.count(), NotApplied, "UNIMPLEMENTED");
   await failure(collect(shop.scan({ reverse: true })), NotApplied, "UNIMPLEMENTED");
 });

@@ -2,15 +2,13 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { once } from "node:events";
-import { connect, createServer } from "node:net";
 import { describe, test } from "node:test";
 import { promisify } from "node:util";
-import { Worker } from "node:worker_threads";
 import { Client, NotApplied, OutcomeUnknown } from "understudy-client";
 import { eventually, failure } from "./support/checks.js";
 import { APPLIED, lost, refusal } from "./support/fake.js";
 import { startEndpoint, startNode } from "./support/routing.js";
+import { UNREACHABLE } from "./support/unreachable.js";
 
 async function reach(shop, primary) {
   const before = primary.requests.execute.length;
@@ -26,36 +24,6 @@ async function startDirect(t) {
 }
 
 const lastId = (node) => node.requests.execute.at(-1).requestId;
-
-const UNREACHABLE = {
-  malformed: () => "unix:nothing",
-  async refusing(t) {
-    // The local port of a connection is reserved, and has no listener.
-    const socket = connect(Number((await UNREACHABLE.silent(t)).split(":")[1]), "127.0.0.1");
-    t.after(() => socket.destroy());
-    await once(socket.on("error", () => undefined), "connect");
-    return `127.0.0.1:${socket.localPort}`;
-  },
-  async silent(t) {
-    const server = createServer((socket) => socket.on("error", () => undefined).resume());
-    await once(server.listen(0, "127.0.0.1"), "listening");
-    t.after(() => server.close());
-    return `127.0.0.1:${server.address().port}`;
-  },
-  // Linux drops the packets of new connections while the queue of a listener is full.
-  async dropping(t) {
-    const source = `const server = require("node:net").createServer().listen({ host: "127.0.0.1", backlog: 1, port: 0 }, () => {
-      require("node:worker_threads").parentPort.postMessage(server.address().port);
-      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0);
-    });`;
-    const worker = new Worker(source, { eval: true });
-    const [port] = await once(worker, "message");
-    const sockets = [0, 1].map(() => connect(port, "127.0.0.1").on("error", () => undefined));
-    t.after(() => sockets.map((socket) => socket.destroy()) && worker.terminate());
-    await Promise.all(sockets.map((socket) => once(socket, "connect")));
-    return `127.0.0.1:${port}`;
-  },
-};
 
 describe("direct routing", { concurrency: true }, () => {
   test("a direct request may be forwarded", async (t) => {
@@ -150,7 +118,7 @@ describe("direct routing", { concurrency: true }, () => {
   test("a closed connection gets no attempt, and the next primary is found", async (t) => {
     const { primary, primaries, endpoint, shop } = await startDirect(t);
     primary.stop();
-    // Counts always use the endpoint. These calls let gRPC notice the end of the connection.
+    // Counts always use the endpoint. These calls let the client notice the end of the connection.
     for (let n = 0; n < 10; n++) await failure(shop.count(), NotApplied);
     endpoint.script.push(refusal("PERMISSION_DENIED"));
     await failure(shop.add("k", 1), NotApplied, "PERMISSION_DENIED");

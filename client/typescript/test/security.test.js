@@ -7,7 +7,6 @@ import { createServer } from "node:net";
 import { networkInterfaces, tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
-import grpc from "@grpc/grpc-js";
 import { Client, NotApplied } from "understudy-client";
 import { eventually, failure, next } from "./support/checks.js";
 import { startFake } from "./support/fake.js";
@@ -101,7 +100,7 @@ test("certificates and tokens", async (t) => {
   });
 
   const [chain, secret] = await Promise.all(["crt", "key"].map((type) => readFile(join(dir, `certs/n1.${type}`))));
-  const credentials = grpc.ServerCredentials.createSsl(null, [{ cert_chain: chain, private_key: secret }]);
+  const credentials = { cert: chain, key: secret };
 
   await t.test("the certificate has to cover the IP address, whatever the environment says", async (t) => {
     const get = async (host, options) => {

@@ -8,7 +8,7 @@ export const CLUSTER = "5a1f27c0-93b1-4f6e-8d0e-2f6b1c9a7e44";
 export async function startNode(t, id, { cluster = CLUSTER, member = `node-${id}`, route, ...server } = {}) {
   const node = { id, script: [], tokens: [], onProbe: () => ({}) };
   const recorded = (handler) => (request, count, call) => {
-    node.tokens.push(call.metadata.get("authorization")[0]);
+    node.tokens.push(call.headers.authorization);
     return handler();
   };
   const handlers = {
