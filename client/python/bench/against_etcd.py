@@ -30,11 +30,11 @@ KEYS = 1000
 
 
 def in_threads(put, seconds):
-    return load.in_threads(lambda key: put(key, VALUE), seconds, KEYS)
+    return load.in_threads(lambda key: put(key, VALUE), seconds, KEYS).per_second
 
 
 async def in_tasks(put, seconds):
-    return await load.in_tasks(lambda key: put(key, VALUE), seconds, KEYS)
+    return (await load.in_tasks(lambda key: put(key, VALUE), seconds, KEYS)).per_second
 
 
 def understudy_threads(address, seconds):

@@ -1,4 +1,4 @@
-"""Compares the calls per second with those of redis-py. `bash .ci/python bench-redis BINARY` runs this file.
+"""Compares CPU time and throughput with redis-py's. `bash .ci/python bench-redis BINARY` runs this file.
 
 Each round runs all clients in turn.
 "Client libraries beside Redis" in docs/internals/benchmarks.md has the method.
@@ -6,7 +6,6 @@ Each round runs all clients in turn.
 
 import argparse
 import asyncio
-import contextlib
 import inspect
 import itertools
 import statistics
@@ -24,57 +23,91 @@ import redis.asyncio
 from understudy_client import AsyncClient, Client
 
 ROUNDS = 5
-KEYS = 20
-SUBJECTS = ("direct", "forwarded", "Redis")
-Calls = dict[tuple[str, str, str], Callable[[bytes], Any]]
-"""The call for each API, operation and subject."""
+KEYS = 4
+VALUE = bytes(100)
+# Each row has an API and a number of calls in flight.
+ROWS = (("asyncio", 64), ("threads", 64), ("threads", 1))
+OPERATIONS = ("get", "put", "transfer")
+SUBJECTS = ("Understudy", "Redis")
+TRANSFER = """
+if tonumber(redis.call('GET', KEYS[1]) or 0) < 1 then return 0 end
+redis.call('DECRBY', KEYS[1], 1)
+return redis.call('INCRBY', KEYS[2], 1)
+"""
+Calls = dict[str, Callable[[bytes], Any]]
+"""The call for each operation. `fill` gives an account its money."""
 
 
-async def connect(stack: contextlib.AsyncExitStack, nodes: list[str], redis_port: int) -> Calls:
-    calls: Calls = {}
+def calls_of_understudy(client: Any) -> Calls:
+    bench = client.namespace("bench")
 
-    def add(api: str, subject: str, put: Callable[..., Any], get: Callable[[bytes], Any]) -> None:
-        calls[api, "put", subject] = partial(put, value=load.VALUE)
-        calls[api, "get", subject] = get
+    def transfer(key: bytes) -> Any:
+        source, target = b"{%s}a" % key, b"{%s}b" % key
+        return bench.transaction().if_at_least(source, 1).add(source, -1).add(target, 1).commit()
 
-    for subject, direct in (("direct", True), ("forwarded", False)):
-        blocking = stack.enter_context(Client(nodes, direct_routing=direct)).namespace("bench")
-        add("threads", subject, blocking.put, blocking.get)
-        client = await stack.enter_async_context(AsyncClient(nodes, direct_routing=direct))
-        add("asyncio", subject, client.namespace("bench").put, client.namespace("bench").get)
-    peer = stack.enter_context(redis.Redis(host="127.0.0.1", port=redis_port))
-    add("threads", "Redis", peer.set, peer.get)
-    async_peer = await stack.enter_async_context(redis.asyncio.Redis(host="127.0.0.1", port=redis_port))
-    add("asyncio", "Redis", async_peer.set, async_peer.get)
-    return calls
+    return {
+        "get": bench.get,
+        "put": lambda key: bench.put(key, VALUE),
+        "transfer": transfer,
+        "fill": lambda key: bench.add(b"{%s}a" % key, 10**9),
+    }
+
+
+def calls_of_redis(client: Any) -> Calls:
+    script = client.register_script(TRANSFER)
+    return {
+        "get": client.get,
+        "put": lambda key: client.set(key, VALUE),
+        "transfer": lambda key: script([b"{%s}a" % key, b"{%s}b" % key]),
+        "fill": lambda key: client.incrby(b"{%s}a" % key, 10**9),
+    }
 
 
 async def compare(nodes: list[str], redis_port: int, seconds: float) -> None:
-    rates = defaultdict(list)
-    async with contextlib.AsyncExitStack() as stack:
-        calls = await connect(stack, nodes, redis_port)
-        # This creates the keys, and lets each client learn the routes.
-        for call, caller, number in itertools.product(calls.values(), range(load.CALLERS), range(KEYS)):
-            if inspect.isawaitable(result := call(load.key(caller, number))):
-                await result
-        for number in range(ROUNDS):
-            for case in sorted(calls, reverse=number % 2 == 1):
-                if case[0] == "threads":
-                    rates[case].append(await asyncio.to_thread(load.in_threads, calls[case], seconds, KEYS))
-                else:
-                    rates[case].append(await load.in_tasks(calls[case], seconds, KEYS))
-    print(f"Calls per second with {load.CALLERS} callers, as medians of {ROUNDS} rounds")
-    print(" " * 11, *(f"{subject:>10}" for subject in SUBJECTS), " direct / Redis")
-    for api, operation in itertools.product(("threads", "asyncio"), ("put", "get")):
-        medians = [statistics.median(rates[api, operation, subject]) for subject in SUBJECTS]
-        print(api, operation, *(f"{rate:10.0f}" for rate in medians), f"{medians[0] / medians[2]:15.2f}")
+    results = defaultdict(list)
+    async with (
+        AsyncClient(nodes) as async_client,
+        redis.asyncio.Redis(host="127.0.0.1", port=redis_port) as async_peer,
+    ):
+        with Client(nodes) as client, redis.Redis(host="127.0.0.1", port=redis_port) as peer:
+            calls = {
+                ("asyncio", "Understudy"): calls_of_understudy(async_client),
+                ("asyncio", "Redis"): calls_of_redis(async_peer),
+                ("threads", "Understudy"): calls_of_understudy(client),
+                ("threads", "Redis"): calls_of_redis(peer),
+            }
+            # This creates the keys, and lets each client learn the routes.
+            for each, operation in itertools.product(calls.values(), ("put", "fill")):
+                for caller, number in itertools.product(range(64), range(KEYS)):
+                    if inspect.isawaitable(result := each[operation](load.key(caller, number))):
+                        await result
+            for number, (api, callers), operation in itertools.product(range(ROUNDS), ROWS, OPERATIONS):
+                for subject in sorted(SUBJECTS, reverse=number % 2 == 1):
+                    run = load.in_tasks if api == "asyncio" else partial(asyncio.to_thread, load.in_threads)
+                    measured = await run(calls[api, subject][operation], seconds, KEYS, callers)
+                    results[api, callers, operation, subject].append(measured)
+    report(results)
+
+
+def report(results: dict[tuple[str, int, str, str], list[load.Measured]]) -> None:
+    print(f"Medians of {ROUNDS} rounds. Each cell has Understudy, Redis, and the ratio.")
+    print(f"{'':20}{'client CPU per call, in µs':>28}{'calls per second':>28}")
+    for (api, callers), operation in itertools.product(ROWS, OPERATIONS):
+        line = f"{api:8}{callers:2} {operation:9}"
+        for field in ("cpu_us", "per_second"):
+            ours, theirs = (
+                statistics.median(getattr(it, field) for it in results[api, callers, operation, subject])
+                for subject in SUBJECTS
+            )
+            line += f"{ours:12.0f}{theirs:8.0f}{ours / theirs:8.2f}"
+        print(line)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bash .ci/python bench-redis", description=__doc__)
     parser.add_argument("binary", help="the path of the program understudy")
     parser.add_argument(
-        "seconds", nargs="?", type=float, default=2, help="the length of one measurement (default: 2)"
+        "seconds", nargs="?", type=float, default=0.5, help="the length of one measurement (default: 0.5)"
     )
     arguments = parser.parse_args()
     if not 0.1 <= arguments.seconds <= 10:

@@ -81,6 +81,9 @@ class FakeNode(grpc.GenericRpcHandler):
         # The primary of each shard, as its id and its address.
         self.primaries = []
         self.on_probe = self.default
+        # Maps a `StreamRequest` and the context to the responses. Without it, there is no `ExecuteStream`.
+        self.on_batch = None
+        self.batches = []
         self.probes = []
         self.lookups = 0
         self.requests = []
@@ -101,6 +104,9 @@ class FakeNode(grpc.GenericRpcHandler):
             self._upstream.close()
 
     def service(self, details):
+        if details.method == _effects.EXECUTE_STREAM.path:
+            decode = objects_pb2.StreamRequest.FromString
+            return self.on_batch and grpc.stream_stream_rpc_method_handler(self._execute_stream, decode)
         if details.method in STREAMS:
             return grpc.unary_stream_rpc_method_handler(self._stream, STREAMS[details.method].FromString)
         return grpc.unary_unary_rpc_method_handler(lambda *call: self._unary(details.method, *call))
@@ -134,6 +140,13 @@ class FakeNode(grpc.GenericRpcHandler):
             self.probes.append(dict(context.invocation_metadata()))
             return self.on_probe(context, run)
         return self._next_step(request_type.FromString(data), context)(context, run)
+
+    def _execute_stream(self, batches, context):
+        context.send_initial_metadata(list(self.ids.items()))
+        for batch in batches:
+            self.batches.append(batch)
+            if answers := self.on_batch(batch, context):
+                yield objects_pb2.StreamResponse(answers=answers).SerializeToString()
 
     def _stream(self, request, context):
         steps = self._next_step(request, context)

@@ -35,7 +35,10 @@ def test_each_call_loses_one_response(understudy):
     for _ in range(2):
         with pytest.raises(OutcomeUnknown):
             understudy.namespace.add("n", 1)
+    understudy.lose_next_response("wanted")
     assert understudy.namespace.add("n", 1) == 3
+    with pytest.raises(OutcomeUnknown):
+        understudy.namespace.put("wanted", "")
 
 def test_the_default_has_transactions(understudy):
     assert understudy.namespace.count() == 0

@@ -12,7 +12,7 @@ client = AsyncClient(endpoints, timeout=30)
 shop = client.namespace("shop")
 async def work():
     global events
-    await shop.add(key, 1)
+    await asyncio.gather(shop.add(key, 1), shop.get(key), shop.get(key))
     events = shop.follow(prefix=key)
     await anext(events)
     try:
@@ -33,7 +33,8 @@ def fork(write):
         try:
             print(write(), flush=True)
         except RuntimeError as error:
-            print("refused" if "fork" in str(error) else error, flush=True)
+            # One write, because the child can crash before a separate line break.
+            os.write(1, f" {'refused' if 'fork' in str(error) else error} ".encode())
         os._exit(0)
     return os.wait()[1] == 0
 for write in (lambda: asyncio.run(shop.add(key, 1)), lambda: Client(endpoints).namespace("shop").add(key, 1)):

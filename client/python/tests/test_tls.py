@@ -1,5 +1,6 @@
 """TLS and tokens, with certificates from `understudy cert`."""
 
+import asyncio
 import contextlib
 import re
 import socket
@@ -10,7 +11,7 @@ import pytest
 from fake_node import FakeNode
 from routing_support import Relay, advertise, eventually
 
-from understudy_client import Change, Page, Refused, Tls, Unavailable
+from understudy_client import AsyncClient, Change, Page, Refused, Tls, Unavailable
 
 
 @pytest.fixture(scope="module")
@@ -116,6 +117,17 @@ def secure_node(binary, certs):
             line += f" --endpoints https://{manager} --tls-cert certs/alice.crt --deadline-ms 30000"
             subprocess.run([binary, *line.split()], cwd=certs.parent, check=True, timeout=60)
         yield address.removeprefix("https://")
+
+
+@pytest.mark.parametrize("is_valid", [True, False])
+def test_concurrent_writes_have_the_tokens_permissions(certs, secure_node, is_valid):
+    async def main():
+        async with AsyncClient(secure_node, tls=Tls(certs / "ca.crt"), token=token, timeout=30) as client:
+            deletes = map(client.namespace("shop").delete, ["other", "jobs/absent", "other"])
+            return await asyncio.gather(*deletes, return_exceptions=True)
+
+    token = (certs.parent / "worker.token").read_text() if is_valid else "wrong"
+    assert [isinstance(result, Refused) for result in asyncio.run(main())] == [True, not is_valid, True]
 
 
 def test_a_caller_with_the_least_permissions_reads_directly(certs, secure_node, connect):

@@ -119,14 +119,15 @@ class AsyncNamespace:
         `ttl` sets the object's time to live. Without it, a replaced object never expires, and a named
         component leaves the time unchanged.
         """
-        transaction = self.transaction().put(key, value, name=name, ttl=ttl)
-        return await transaction.commit(idempotency_key=idempotency_key)
+        builder = Builder().put(key, value, name=name, ttl=ttl)
+        return await self._driver.run(_writes.commit(self._scope, builder, idempotency_key))
 
     async def delete(
         self, key: Data, *, name: Data | None = None, idempotency_key: Data | None = None
     ) -> Written:
         """Removes the object, or only the named component. An absent object is not an error."""
-        return await self.transaction().delete(key, name=name).commit(idempotency_key=idempotency_key)
+        builder = Builder().delete(key, name=name)
+        return await self._driver.run(_writes.commit(self._scope, builder, idempotency_key))
 
     @overload
     async def add(
@@ -345,7 +346,7 @@ class AsyncTransaction(Builder):
 
     async def commit(self, *, idempotency_key: Data | None = None) -> Written:
         """Runs the transaction. A condition that does not hold is not an error; see `Written.applied`."""
-        return await self._driver.run(_writes.commit(self._scope, self, idempotency_key))
+        return await self._driver.run(_writes.commit(self._scope, self._copy(), idempotency_key))
 
 
 class AsyncTransactionHandle(Run):

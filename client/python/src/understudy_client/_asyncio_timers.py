@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from ._clock import monotonic
+from ._clock import is_faked, monotonic
 
 # Each check scans all deadlines, so checks are at least this many seconds apart for each deadline.
 PAUSE_PER_DEADLINE = 2e-6
@@ -30,14 +30,21 @@ class Timers:
     async def wait(self, future: asyncio.Future[Any], deadline: float) -> Any:
         """Returns the future's result. At the deadline, it sets the result None."""
         self._deadlines[future] = deadline
-        if deadline < self._due:
-            self._set(deadline)
+        # A timer of the loop may never fire once its clock is replaced.
+        if deadline < self._due or (is_faked() and not isinstance(self._timer, threading.Timer)):
+            self._set(min(deadline, self._due))
         try:
             return await future
         finally:
             del self._deadlines[future]
             if not self._deadlines and isinstance(self._timer, threading.Timer):
                 self._set(math.inf)
+
+    async def ends_within(self, work: Any, deadline: float) -> bool:
+        """Waits for a task or a gRPC call, without cancelling it."""
+        ended = self.loop.create_future()
+        work.add_done_callback(lambda _: resolve(ended, True))
+        return bool(work.done() or await self.wait(ended, deadline))
 
     def call_from_any_thread(self, callback: Callable[..., object], *arguments: object) -> None:
         if asyncio._get_running_loop() is self.loop:

@@ -8,13 +8,32 @@ from typing import Any
 
 import grpc
 
-from ._channels import Pool, failure_of, headers_of
+from ._channels import TIMED_OUT, Connection, Pool, failure_of, headers_of
 from ._core import CLOSED
 from ._effects import Background, Plan, Sleep
 from ._process import PerProcess, process_id
 
 # The longest wait for the running attempt of a renewal, in seconds.
 ATTEMPT_WAIT_MAX = 5
+
+
+def ends_within(call: Any, seconds: float) -> bool:
+    """Waits for a call, and otherwise cancels it. grpcio's timeouts use a clock that tests replace."""
+    ended = threading.Event()
+    try:
+        call.add_done_callback(lambda _: ended.set())
+        return ended.wait(seconds)
+    finally:
+        call.cancel()
+
+
+def close(connection: Connection) -> None:
+    pipe, connection.pipe = connection.pipe, None
+    try:
+        if pipe is not None:
+            pipe.close()
+    finally:
+        connection.channel.close()
 
 
 class _Call:
@@ -31,22 +50,26 @@ class _Call:
 
     def _run(self, effect: Background) -> None:
         send = effect.send
-        for channel in self.pool.drain_idle():
-            channel.close()
+        for idle in self.pool.drain_idle():
+            close(idle)
         connection, discard = self.pool.acquire(send), bool(send.node)
         try:
-            start = connection.unary(send.method).future
-            self._future = future = start(send.request, timeout=send.timeout, metadata=effect.headers)
+            self._future = future = connection.unary(send.method).future(
+                send.request, metadata=effect.headers
+            )
             if self._is_cancelled:
                 future.cancel()
-            discard = not effect.on_result(future.result(), dict(future.initial_metadata() or ()))
+            if ends_within(future, send.timeout):
+                discard = not effect.on_result(future.result(), dict(future.initial_metadata() or ()))
+            else:
+                discard = not effect.on_result(TIMED_OUT, {})
         except grpc.FutureCancelledError:
             effect.on_result(CLOSED, {})
         except grpc.RpcError as error:
             discard = not effect.on_result(failure_of(error), headers_of(error))
         finally:
             if self.pool.release(connection, discard):
-                connection.channel.close()
+                close(connection)
             _running.get().discard(self)
 
 
@@ -64,7 +87,10 @@ class Renewal:
         self._process = process_id()
         self._cancelled = threading.Event()
         _renewals.get().add(self)
-        threading.Thread(target=self._run, args=(plan, perform), name="understudy-lock", daemon=True).start()
+        self.thread = threading.Thread(
+            target=self._run, args=(plan, perform), name="understudy-lock", daemon=True
+        )
+        self.thread.start()
 
     def cancel(self) -> None:
         if self._process == process_id():
@@ -93,6 +119,7 @@ class Renewal:
 
 _running: PerProcess[set[_Call]] = PerProcess(set)
 _renewals: PerProcess[set[Renewal]] = PerProcess(set)
+pipes: PerProcess[set[Any]] = PerProcess(set)
 # The renewals that each forking thread has paused.
 _paused: dict[int, list[Renewal]] = {}
 
@@ -114,6 +141,8 @@ def stop(pool: Pool | None = None) -> None:
         renewal.cancel()
     for renewal in _pause(renewals):
         renewal.busy.release()
+        if renewal.thread.is_alive():
+            renewal.thread.join(1)
     _stop_calls(pool)
 
 
@@ -122,6 +151,9 @@ def _pause(renewals: Iterable[Renewal]) -> list[Renewal]:
 
 
 def _stop_calls(pool: Pool | None) -> None:
+    # The pipes of one pool end with its connections, after the running attempts.
+    for pipe in pipes.get().copy() if pool is None else ():
+        pipe.close()
     calls = [call for call in _running.get().copy() if pool in (None, call.pool)]
     for call in calls:
         call.cancel()

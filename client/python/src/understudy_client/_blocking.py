@@ -120,12 +120,13 @@ class Namespace:
         `ttl` sets the object's time to live. Without it, a replaced object never expires, and a named
         component leaves the time unchanged.
         """
-        transaction = self.transaction().put(key, value, name=name, ttl=ttl)
-        return transaction.commit(idempotency_key=idempotency_key)
+        builder = Builder().put(key, value, name=name, ttl=ttl)
+        return self._driver.run(_writes.commit(self._scope, builder, idempotency_key))
 
     def delete(self, key: Data, *, name: Data | None = None, idempotency_key: Data | None = None) -> Written:
         """Removes the object, or only the named component. An absent object is not an error."""
-        return self.transaction().delete(key, name=name).commit(idempotency_key=idempotency_key)
+        builder = Builder().delete(key, name=name)
+        return self._driver.run(_writes.commit(self._scope, builder, idempotency_key))
 
     @overload
     def add(
@@ -344,7 +345,7 @@ class Transaction(Builder):
 
     def commit(self, *, idempotency_key: Data | None = None) -> Written:
         """Runs the transaction. A condition that does not hold is not an error; see `Written.applied`."""
-        return self._driver.run(_writes.commit(self._scope, self, idempotency_key))
+        return self._driver.run(_writes.commit(self._scope, self._copy(), idempotency_key))
 
 
 class TransactionHandle(Run):

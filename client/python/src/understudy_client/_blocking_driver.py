@@ -10,7 +10,9 @@ from typing import Any, TypeVar
 import grpc
 
 from . import _background
-from ._channels import NOT_CONNECTED, Pool, failure_of, header, open_channel, stub
+from ._blocking_pipe import BlockingPipe
+from ._channels import NOT_CONNECTED, TIMED_OUT, Pool, failure_of, header, open_channel, stub, with_deadline
+from ._clock import is_faked, monotonic
 from ._core import CLOSED, Core
 from ._effects import (
     CLUSTER_HEADER,
@@ -25,10 +27,11 @@ from ._effects import (
     Unsubscribe,
 )
 from ._errors import OutcomeUnknown
-from ._failure import STREAM_ENDED, STREAM_SILENT
+from ._failure import STREAM_ENDED, STREAM_SILENT, Failure
 from ._locks import Hold
+from ._pipe import USE_UNARY
 from ._process import CROSSED_FORK, PerProcess, process_id
-from ._runtime import check_streams_work
+from ._runtime import check_streams_work, has_eventlet
 
 T = TypeVar("T")
 
@@ -47,9 +50,13 @@ class _Streams:
         # Each thread waits until its message was taken, which bounds the queue.
         self._taken = {key: threading.Semaphore(0) for key in effect.requests}
         start = stub(self._channel.unary_stream, effect.method)
+        self._threads: list[threading.Thread] = []
         for key, request in effect.requests.items():
             call = start(request, metadata=core.headers())
-            threading.Thread(target=self._read, args=(key, call), name="understudy", daemon=True).start()
+            self._threads.append(
+                threading.Thread(target=self._read, args=(key, call), name="understudy", daemon=True)
+            )
+            self._threads[-1].start()
 
     def _read(self, key: int, call: Any) -> None:
         failure = STREAM_ENDED
@@ -78,6 +85,10 @@ class _Streams:
             self._channel.close()
             for taken in self._taken.values():
                 taken.release(2)
+
+    def join(self) -> None:
+        for thread in self._threads:
+            thread.join(1)
 
 
 def _is_connected(channel: Any) -> bool:
@@ -130,7 +141,9 @@ class BlockingDriver:
                 except StopIteration as stop:
                     value: T = stop.value
                     return value
-                if isinstance(effect, Emit):
+                if isinstance(effect, Send):
+                    result = self._send(effect)
+                elif isinstance(effect, Emit):
                     yield effect.item
                 elif isinstance(effect, Subscribe | Unsubscribe):
                     self._close_streams(streams)
@@ -165,10 +178,11 @@ class BlockingDriver:
             all(self.give_up(hold, hold.close) for hold in self.holds.get().copy())
         finally:
             _background.stop(self._pool.get())
-            for channel in self._pool.get().drain():
-                channel.close()
+            for connection in self._pool.get().drain():
+                _background.close(connection)
             for streams in self._streams.get().copy():
                 self._close_streams(streams)
+                streams.join()
 
     def _insist(self, plan: Callable[[], Plan[T]], repetitions: int) -> T:
         try:
@@ -201,20 +215,44 @@ class BlockingDriver:
         if isinstance(effect, Background):
             return _background.start(self._pool.get(), effect)
         assert isinstance(effect, Send)
-        core, pool = self._core, self._pool.get()
-        connection, discard = pool.acquire(effect), False
+        return self._send(effect)
+
+    def _send(self, send: Send) -> Any:
+        core, pool, deadline = self._core, self._pool.get(), monotonic() + send.timeout
+        connection, discard = pool.acquire(send), False
         try:
-            if effect.node and not _is_connected(connection.channel):
-                discard = True
-                return NOT_CONNECTED
-            send = connection.unary(effect.method).with_call
-            response, call = send(effect.request, timeout=effect.timeout, metadata=core.headers())
-            core.cluster_id = core.cluster_id or header(call.initial_metadata(), CLUSTER_HEADER)
-            return response
+            pipe, result = connection.pipe if send.batch_bytes else None, USE_UNARY
+            if pipe is None or not pipe.is_open:
+                if send.node and not _is_connected(connection.channel):
+                    discard = True
+                    return NOT_CONNECTED
+                is_batched = send.batch_bytes and not has_eventlet()
+                pipe = pool.pipe(connection, lambda: BlockingPipe(core, connection)) if is_batched else None
+            if pipe is not None:
+                result = pipe.send(send, deadline)
+            if result is USE_UNARY:
+                result = self._call(connection.unary(send.method), send, deadline - monotonic())
+            if isinstance(result, Failure):
+                discard = pool.should_discard(connection, None, result)
+            return result
         except grpc.RpcError as error:
             failure = failure_of(error)
             discard = pool.should_discard(connection, error, failure)
             return failure
         finally:
             if pool.release(connection, discard):
-                connection.channel.close()
+                _background.close(connection)
+
+    def _call(self, method: Any, send: Send, timeout: float) -> Any:
+        core, request = self._core, with_deadline(send.request, timeout)
+        if is_faked() and not has_eventlet():
+            call = method.future(request, metadata=core.headers())
+            if not _background.ends_within(call, timeout):
+                return TIMED_OUT
+            response = call.result()
+        elif core.cluster_id:
+            return method(request, timeout=timeout, metadata=core.headers())
+        else:
+            response, call = method.with_call(request, timeout=timeout, metadata=core.headers())
+        core.cluster_id = core.cluster_id or header(call.initial_metadata(), CLUSTER_HEADER)
+        return response

@@ -15,7 +15,7 @@ class Operations:
     def __init__(self) -> None:
         self._request = objects_pb2.ExecuteRequest()
         # An argument `ttl` adds an operation to the request. The caller sees no result at these indexes.
-        self._implied: set[int] = set()
+        self._implied: tuple[int, ...] = ()
 
     def put(self: Self, key: Data, value: Data, *, name: Data | None = None, ttl: Ttl | None = None) -> Self:
         """Replaces the object, or only the named component. The result is whether it existed.
@@ -57,6 +57,12 @@ class Operations:
         """Appends to the bytes of a component. The result is the new length."""
         return self._operation("append", key, name=to_bytes("name", name), data=to_bytes("data", data))
 
+    def _copy(self) -> "Builder":
+        copy = Builder()
+        copy._request.CopyFrom(self._request)
+        copy._implied = self._implied
+        return copy
+
     def _condition(self: Self, key: Data, **kind: Any) -> Self:
         self._request.preconditions.add(key=to_bytes("key", key), **kind)
         return self
@@ -66,7 +72,7 @@ class Operations:
         key, after_ms = to_bytes("key", key), None if ttl is None else to_ttl_ms(ttl)
         self._request.ops.add(**{kind: {"key": key, **fields}})
         if after_ms is not None:
-            self._implied.add(len(self._request.ops))
+            self._implied += (len(self._request.ops),)
             self._request.ops.add(expire={"key": key, "after_ms": after_ms, "only_if_unset": kind == "add"})
         return self
 

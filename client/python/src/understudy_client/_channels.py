@@ -11,17 +11,19 @@ from google.protobuf.message import DecodeError
 
 from . import _runtime
 from ._clock import monotonic
-from ._core import Core
+from ._core import Core, server_deadline_ms
 from ._effects import MISMATCH_HEADER, Method, Send
 from ._failure import Failure
 from ._generated.error_details_pb2 import ErrorInfo, Status
 
 NOT_CONNECTED = Failure("UNAVAILABLE", "the connection to the node is closed", "", {"applied": "no"})
+TIMED_OUT = Failure("DEADLINE_EXCEEDED", "Deadline Exceeded")
 # The time after which an unused connection to an advertised address is closed.
 IDLE_SECONDS_MAX = 60
 # The time after the retirement of an endpoint's connection in which failures do not retire the next one.
 RETIREMENT_PAUSE = 0.5
 RETIREMENT_PAUSE_MAX = 16
+CONNECT_SECONDS_MIN = 4
 
 _OPTIONS = [
     # The library has to see every attempt, or it could not know whether a write may have run.
@@ -51,16 +53,19 @@ def open_channel(api: Any, core: Core, address: str) -> Any:
     """Opens a channel to one node. `api` is the module `grpc` or `grpc.aio`."""
     _runtime.prepare_channel(is_asyncio=api is not grpc)
     target, pem = f"dns:///{address}", core.settings.pem
+    # grpcio cannot abort a connection attempt when the channel closes. This option limits the attempt.
+    connect_ms = int(max(CONNECT_SECONDS_MIN, min(2 * core.settings.attempt_timeout, 20)) * 1000)
+    options = [*_OPTIONS, ("grpc.min_reconnect_backoff_ms", connect_ms)]
     if pem is None:
-        channel = api.insecure_channel(target, _OPTIONS)
+        channel = api.insecure_channel(target, options)
     else:
-        channel = api.secure_channel(target, grpc.ssl_channel_credentials(*pem), _OPTIONS)
+        channel = api.secure_channel(target, grpc.ssl_channel_credentials(*pem), options)
     _runtime.track_channel(channel)
     return channel
 
 
 def stub(create: Callable[..., Any], method: Method) -> Any:
-    """Returns the callable of a method. `create` is a channel's `unary_unary` or `unary_stream`."""
+    """Returns the callable of a method. `create` is a channel's `unary_unary`, or its like."""
     return create(method.path, lambda request: request.SerializeToString(), method.response.FromString)
 
 
@@ -71,6 +76,9 @@ class Connection:
     calls: int = 0
     used_at: float = 0.0
     stubs: dict[Method, Any] = field(default_factory=dict)
+    pipe: Any = None
+    # Until this time, the connection opens no pipe.
+    unary_until: float = 0.0
 
     def unary(self, method: Method) -> Any:
         if method not in self.stubs:
@@ -104,12 +112,12 @@ class Pool:
             return connection
 
     def should_discard(self, connection: Connection, error: Any, failure: Failure) -> bool:
-        """Whether to retire the connection after a failed call.
+        """Whether to retire the connection after a failed request. `error` is None for one of a pipe.
 
         One address may lead to several nodes, through a load balancer or a DNS name.
         """
         # The name of an address that leads to another cluster has to be resolved again.
-        if header(error.trailing_metadata(), MISMATCH_HEADER) is not None:
+        if error is not None and is_mismatch(error):
             return True
         address, node = connection.key
         if node:
@@ -126,16 +134,25 @@ class Pool:
             self._retirements[address] = now + pause, pause
             return True
 
+    def pipe(self, connection: Connection, create: Callable[[], Any]) -> Any:
+        """Returns the connection's open pipe, or None if its requests have to use unary calls."""
+        with self._lock:
+            if connection.pipe is None or not connection.pipe.is_open:
+                if monotonic() < connection.unary_until:
+                    return None
+                connection.pipe = create()
+            return connection.pipe
+
     def release(self, connection: Connection, discard: bool) -> bool:
-        """Ends a call. Returns True if the caller has to close the channel."""
+        """Ends a call. Returns True if the caller has to close the connection."""
         with self._lock:
             connection.calls -= 1
             if (discard or self._core.closed) and self._connections.get(connection.key) is connection:
                 del self._connections[connection.key]
             return connection.calls == 0 and self._connections.get(connection.key) is not connection
 
-    def drain_idle(self) -> list[Any]:
-        """Removes the unused channels to advertised addresses. The caller has to close them."""
+    def drain_idle(self) -> list[Connection]:
+        """Removes the unused connections to advertised addresses. The caller has to close them."""
         oldest = monotonic() - IDLE_SECONDS_MAX
         with self._lock:
             idle = [
@@ -143,17 +160,27 @@ class Pool:
                 for key, it in self._connections.items()
                 if key[1] and not it.calls and it.used_at < oldest
             ]
-            return [self._connections.pop(key).channel for key in idle]
+            return [self._connections.pop(key) for key in idle]
 
-    def drain(self) -> list[Any]:
-        """Empties the pool. Returns the idle channels, which the caller has to close."""
+    def drain(self) -> list[Connection]:
+        """Empties the pool. Returns the idle connections, which the caller has to close."""
         with self._lock:
             connections, self._connections = self._connections, {}
-            return [connection.channel for connection in connections.values() if connection.calls == 0]
+            return [connection for connection in connections.values() if connection.calls == 0]
 
 
 def header(headers: Iterable[Any] | None, name: str) -> Any:
     return next((value for key, value in headers or () if key == name), None)
+
+
+def is_mismatch(error: Any) -> bool:
+    return header(error.trailing_metadata(), MISMATCH_HEADER) is not None
+
+
+def with_deadline(request: Any, timeout: float) -> Any:
+    if hasattr(request, "deadline_ms"):
+        request.deadline_ms = server_deadline_ms(timeout)
+    return request
 
 
 def headers_of(error: Any) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from ._process import PerProcess
 from ._routes import Routes
 from ._sessions import Sessions
 from ._settings import Settings, check_timeout
-from ._turns import Turn, Turns
+from ._turns import Turn, Turns, weight_of
 
 BACKOFF_FIRST = 0.01
 BACKOFF_MAX = 0.5
@@ -120,14 +120,14 @@ def call(
     If the method is `optional`, the result is None as soon as one server does not implement it.
     `servers` replaces the endpoints. `on_refusal` runs after each temporary error from a server.
     """
-    turns, turn, size = core.turns.get(), Turn(), checked_size(request)
+    turns, turn, weight = core.turns.get(), Turn(), weight_of(checked_size(request))
     try:
-        turns.enter_flight(turn, size)
+        turns.enter_flight(turn, weight)
         if not turn.is_due:
             yield from wait_for_room(core, turn, deadline, write)
         return (yield from retry(core, method, request, deadline, write, 0, optional, servers, on_refusal))
     finally:
-        turns.leave_flight(turn, size)
+        turns.leave_flight(turn, weight)
 
 
 def wait_for_room(core: Core, turn: Turn, deadline: float, write: Attempts | None) -> Plan[None]:
@@ -155,7 +155,7 @@ def retry(
     unimplemented = set()
     while not core.closed or (write is not None and write.is_urgent and failures < len(servers.addresses)):
         timeout = min(attempt_timeout, max(deadline - monotonic(), RETRY_SECONDS_MIN))
-        response = yield attempt(address, method, request, timeout, 0, batch_bytes)
+        response = yield Send(address, method, request, timeout, 0, batch_bytes)
         if not isinstance(response, Failure):
             return response
         if optional and response.code == "UNIMPLEMENTED":
@@ -181,6 +181,9 @@ def retry(
         if response.code == "DEADLINE_EXCEEDED":
             # A large message on a slow link needs a longer attempt.
             attempt_timeout *= 1.5
+        if not response.reason:
+            # Streams may be what fails on the way to the servers.
+            batch_bytes = 0
         failures += 1
         address = servers.address_after(address)
         pause = servers.backoff(failures)
@@ -198,11 +201,9 @@ def checked_size(request: Any) -> int:
     return size
 
 
-def attempt(address: str, method: Method, request: Any, timeout: float, node: int, batch_bytes: int) -> Send:
-    if hasattr(request, "deadline_ms"):
-        # The server's deadline is earlier, so that its error arrives and says whether the write ran.
-        request.deadline_ms = max(1, int(timeout * 800))
-    return Send(address, method, request, timeout, node, batch_bytes)
+def server_deadline_ms(timeout: float) -> int:
+    """The server's deadline is earlier, so that its error arrives and says whether the write ran."""
+    return max(1, int(timeout * 800))
 
 
 def error_for(last: Failure, write: Attempts | None) -> UnderstudyError:

@@ -26,6 +26,7 @@ class Method(NamedTuple):
 
 
 EXECUTE = Method("/understudy.v1.Objects/Execute", objects_pb2.ExecuteResponse)
+EXECUTE_STREAM = Method("/understudy.v1.Objects/ExecuteStream", objects_pb2.StreamResponse)
 READ = Method("/understudy.v1.Objects/Read", objects_pb2.ReadResponse)
 READ_MANY = Method("/understudy.v1.Objects/ReadMany", objects_pb2.ReadManyResponse)
 COUNT = Method("/understudy.v1.Objects/Count", objects_pb2.CountResponse)
@@ -41,7 +42,7 @@ HEALTH = Method("/grpc.health.v1.Health/Check", Empty)
 
 @dataclass(slots=True)
 class Send:
-    """Makes one unary call. The result is the response or a `Failure`.
+    """Sends one request. The result is the response or a `Failure`.
 
     `node` is the id of the node that advertises the address, or 0 for an endpoint. A call to a node uses
     only a connection that is already open, and otherwise fails without being sent.

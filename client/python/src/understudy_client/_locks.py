@@ -1,5 +1,6 @@
 """The plans of a lock. The lock is an object with a time to live, whose plain value names the owner."""
 
+import copy
 import math
 import os
 import random
@@ -61,7 +62,8 @@ class Hold:
         # The waiters of one client take turns, so that only the first one follows the log.
         self._turn = Turn()
         self._line = "lock", scope.name, key
-        self._write: Write | None = None
+        self._is_in_sync = False
+        self._is_acquired = False
 
     def is_held(self) -> bool:
         if self._process != process_id():
@@ -82,6 +84,7 @@ class Hold:
                 cause = None
                 try:
                     if (yield from self._contend(deadline, calls_deadline)):
+                        self._is_acquired = True
                         return
                 except UnderstudyError as error:
                     if _is_final(error) and not core.closed:
@@ -121,7 +124,10 @@ class Hold:
 
     def close(self) -> Plan[bool]:
         """Like `abandon`, when the client closes. A holder learns of the loss before another can begin."""
-        if self.token != START and not self.is_released:
+        if not self._is_acquired:
+            # The waiter's write may still be on its way, so the waiter has to clean up again afterwards.
+            return copy.copy(self).abandon()
+        if not self.is_released:
             self._lose()
         return self.abandon()
 
@@ -153,8 +159,6 @@ class Hold:
         return applied
 
     def _clean_up(self, builder: Builder) -> Plan[bool | None]:
-        if self._write is not None:
-            self._write.release_id()
         # The object expires by itself, so a longer attempt would gain little.
         deadline = monotonic() + min(self._ttl, self._scope.core.settings.attempt_timeout)
         try:
@@ -213,7 +217,7 @@ class Hold:
             self._may_be_stored = isinstance(error, OutcomeUnknown)
             raise
         self._may_be_stored = written.applied
-        if self._write is None or not self._write.is_in_sync:
+        if not self._is_in_sync:
             message = "a failover could give this lock to two holders"
             message = f"NOT_ALLOWED: {message}; create the namespace with the mode in_sync"
             raise Refused(message, "NOT_ALLOWED", {"applied": "no"})
@@ -251,12 +255,14 @@ class Hold:
         `round_seconds` limits each call, so that one silent node cannot use all the time.
         """
         scope = self._scope
-        write = self._write = Write(scope, builder, None, can_lose_response=False, is_urgent=is_urgent)
+        write = Write(scope, builder, None, can_lose_response=False, is_urgent=is_urgent)
         try:
             while True:
                 until = min(deadline, scope.deadline(), monotonic() + round_seconds)
                 try:
-                    return (yield from write.send(until))
+                    written = yield from write.send(until)
+                    self._is_in_sync = write.is_in_sync
+                    return written
                 except OutcomeUnknown as error:
                     is_hopeless = type(error) is not OutcomeUnknown or _is_final(error) or scope.core.closed
                     if is_hopeless or monotonic() + RETRY_SECONDS_MIN >= deadline:

@@ -19,7 +19,6 @@ from ._core import (
     Attempts,
     Core,
     Scope,
-    attempt,
     checked_size,
     error_for,
     retry,
@@ -40,7 +39,7 @@ from ._effects import (
 from ._failure import Failure
 from ._generated.naming_pb2 import RouteRequest
 from ._routes import BACKGROUND_TIMEOUT, Node, Route
-from ._turns import Turn
+from ._turns import Turn, weight_of
 
 # A call with less time could not fall back to an endpoint, so it starts there.
 DIRECT_SECONDS_MIN = 4 * RETRY_SECONDS_MIN
@@ -56,12 +55,13 @@ def call_primary(
     """Like `call`, for an `Execute` or a `Read` whose smallest key is `key`."""
     core = scope.core
     turns, turn, size = core.turns.get(), Turn(), checked_size(request)
+    weight = weight_of(size)
     try:
-        turns.enter_flight(turn, size)
+        turns.enter_flight(turn, weight)
         if not turn.is_due:
             yield from wait_for_room(core, turn, deadline, write)
         # A call of its own is cheaper for a lone request, and lets no request wait behind a large one.
-        is_batched = turns.load > 1 and size <= BATCHED_BYTES_MAX and not (write and write.is_urgent)
+        is_batched = turns.load > weight and size <= BATCHED_BYTES_MAX and not (write and write.is_urgent)
         batch_bytes, remaining = size if is_batched else 0, deadline - monotonic()
         # A probe needs the cluster's id. It is unknown before the first response, and old nodes send none.
         is_direct = core.settings.direct_routing and core.cluster_id and not core.closed
@@ -76,7 +76,7 @@ def call_primary(
         if node is not None and node.is_usable():
             timeout = min(core.settings.attempt_timeout, remaining / 2)
             node.on_request_sent()
-            response = yield attempt(node.address, method, request, timeout, node.id, batch_bytes)
+            response = yield Send(node.address, method, request, timeout, node.id, batch_bytes)
             if isinstance(response, Failure):
                 _on_direct_failure(route, node, response, write)
                 response = None
@@ -90,7 +90,7 @@ def call_primary(
             route.is_stale = True
         return response
     finally:
-        turns.leave_flight(turn, size)
+        turns.leave_flight(turn, weight)
 
 
 def _on_direct_failure(route: Route, node: Node, response: Failure, write: Attempts | None) -> None:

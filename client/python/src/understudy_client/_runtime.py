@@ -43,8 +43,7 @@ def prepare_channel(is_asyncio: bool) -> None:
     if _polling_parent not in (None, process_id()):
         raise RuntimeError(f"grpcio cannot work in this process, because {_OPEN_AT_FORK}")
     _has_used_asyncio |= is_asyncio
-    monkey = sys.modules.get("gevent.monkey")
-    if not is_asyncio and monkey is not None and monkey.is_module_patched("threading"):
+    if not is_asyncio and has_gevent():
         _init_gevent()
 
 
@@ -54,9 +53,18 @@ def track_channel(channel: object) -> None:
     _channels.add(channel)
 
 
-def check_streams_work() -> None:
+def has_gevent() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_module_patched("threading")
+
+
+def has_eventlet() -> bool:
     patcher = sys.modules.get("eventlet.patcher")
-    if patcher is not None and patcher.is_monkey_patched("thread"):
+    return patcher is not None and patcher.is_monkey_patched("thread")
+
+
+def check_streams_work() -> None:
+    if has_eventlet():
         raise RuntimeError(
             "watch, follow, mirror and lock do not work under eventlet, because grpcio would block all green "
             "threads; use gevent, asyncio or real threads"

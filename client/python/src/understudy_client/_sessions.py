@@ -4,6 +4,7 @@ import os
 import threading
 import uuid
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from . import _clock
 
@@ -25,8 +26,7 @@ class Session:
         return next(iter(self.open), self.last_sequence + 1) - 1
 
 
-@dataclass(frozen=True)
-class RequestId:
+class RequestId(NamedTuple):
     owner: "Sessions"
     session: Session
     sequence: int

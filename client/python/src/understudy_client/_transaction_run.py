@@ -69,9 +69,7 @@ class Run(Operations):
 
     def _to_write(self) -> Builder:
         """Returns the buffered writes, on condition that no object has changed since it was read."""
-        builder = Builder()
-        builder._request.MergeFrom(self._request)
-        builder._implied = self._implied
+        builder = self._copy()
         for key, found in self._found.items():
             builder._if_unchanged(key, found)
         return builder

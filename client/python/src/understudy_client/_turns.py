@@ -11,6 +11,10 @@ LOAD_MAX = 1024
 WEIGHT_BYTES = 32 * 1024
 
 
+def weight_of(size: int) -> int:
+    return 1 + size // WEIGHT_BYTES
+
+
 class Turn:
     """A place in a queue. While the plan sleeps, its driver sets `wake`."""
 
@@ -35,24 +39,23 @@ class Turns:
         # The client's `close` wakes these.
         self.sleepers: set[Turn] = set()
 
-    def enter_flight(self, turn: Turn, size: int) -> None:
-        """The turn is due when a request of this size fits into the limit, in the order of arrival."""
-        weight = 1 + size // WEIGHT_BYTES
+    def enter_flight(self, turn: Turn, weight: int) -> None:
+        """The turn is due when its weight fits into the limit, in the order of arrival."""
         with self._lock:
             if self._waiting or self.load + weight > LOAD_MAX:
                 self._waiting[turn] = weight
             else:
                 self.load, turn.is_due = self.load + weight, True
 
-    def leave_flight(self, turn: Turn, size: int) -> None:
+    def leave_flight(self, turn: Turn, weight: int) -> None:
         with self._lock:
             if turn.is_due:
-                self.load -= 1 + size // WEIGHT_BYTES
+                self.load -= weight
             else:
                 self._waiting.pop(turn, None)
             while self._waiting and self.load + next(iter(self._waiting.values())) <= LOAD_MAX:
-                following, weight = self._waiting.popitem(last=False)
-                self.load += weight
+                following, its_weight = self._waiting.popitem(last=False)
+                self.load += its_weight
                 following.grant()
 
     def has_line(self, name: Hashable) -> bool:

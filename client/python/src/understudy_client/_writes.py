@@ -41,7 +41,7 @@ def to_idempotency_key(key: Data) -> bytes:
 
 
 class Write(Request):
-    """One write. `send` can be repeated until the outcome is known."""
+    """One write, which takes over the builder. `send` can be repeated until the outcome is known."""
 
     def __init__(
         self,
@@ -52,11 +52,11 @@ class Write(Request):
         can_lose_response: bool = True,
         is_urgent: bool = False,
     ) -> None:
-        message = objects_pb2.ExecuteRequest(namespace=scope.name, site=scope.core.settings.site)
-        message.MergeFrom(builder._request)
+        message = builder._request
+        message.namespace, message.site = scope.name, scope.core.settings.site or ""
         # Another process may already have sent a request with the same idempotency key.
         super().__init__(scope, message, Attempts(idempotency_key is not None, (), is_urgent))
-        self._implied = frozenset(builder._implied)
+        self._implied = builder._implied
         self._can_lose_response = can_lose_response
         if idempotency_key is None:
             self._take_id()
@@ -88,7 +88,7 @@ class Write(Request):
 
 def commit(scope: Scope, builder: Builder, idempotency_key: Data | None) -> Plan[Written]:
     write = Write(scope, builder, idempotency_key)
-    return (yield from retryable(lambda: write.send(scope.deadline())))
+    return retryable(lambda: write.send(scope.deadline()))
 
 
 def first_result(scope: Scope, builder: Builder, idempotency_key: Data | None) -> Plan[Any]:
@@ -98,7 +98,7 @@ def first_result(scope: Scope, builder: Builder, idempotency_key: Data | None) -
     def plan() -> Plan[Any]:
         return (yield from write.send(scope.deadline())).results[0]
 
-    return (yield from retryable(plan))
+    return retryable(plan)
 
 
 def _keys(request: objects_pb2.ExecuteRequest) -> list[bytes]:
@@ -106,7 +106,7 @@ def _keys(request: objects_pb2.ExecuteRequest) -> list[bytes]:
     return keys + [condition.key for condition in request.preconditions]
 
 
-def _written(response: objects_pb2.ExecuteResponse, implied: frozenset[int]) -> Written:
+def _written(response: objects_pb2.ExecuteResponse, implied: tuple[int, ...]) -> Written:
     outcome = response.outcome
     if outcome.discarded:
         raise Refused("a failover cut off the write, and it was discarded", "DISCARDED")
