@@ -40,7 +40,10 @@ DELETE: Final = Modification.DELETE
 """Makes `modify` delete the object with all its components."""
 
 Updater = Callable[[bytes | None], Data | None]
-Modifier = Callable[[Object | None], Data | int | Modification]
+# The first alternative is the released type, which the check of the API compares literally.
+Modifier = (
+    Callable[[Object | None], Data | Modification] | Callable[[Object | None], Data | int | Modification]
+)
 
 
 def update(scope: Scope, key: Data, function: Updater, name: Data, ttl: Ttl | None) -> Plan[bytes | None]:
