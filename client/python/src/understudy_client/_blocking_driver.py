@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import grpc
 
 from . import _background
-from ._blocking_pipe import BlockingPipe
+from ._blocking_pipe import BlockingPipe, Wave
 from ._channels import NOT_CONNECTED, TIMED_OUT, Pool, failure_of, header, open_channel, stub, with_deadline
 from ._clock import is_faked, monotonic
 from ._core import CLOSED, Core
@@ -116,6 +116,7 @@ class BlockingDriver:
         self._core = core
         self._pool = PerProcess(lambda: Pool(grpc, core))
         self._streams: PerProcess[set[_Streams]] = PerProcess(set)
+        self._wave = PerProcess(Wave)
         # The locks that are held or awaited.
         self.holds: PerProcess[set[Hold]] = PerProcess(set)
 
@@ -227,7 +228,11 @@ class BlockingDriver:
                     discard = True
                     return NOT_CONNECTED
                 is_batched = send.batch_bytes and not has_eventlet()
-                pipe = pool.pipe(connection, lambda: BlockingPipe(core, connection)) if is_batched else None
+                pipe = (
+                    pool.pipe(connection, lambda: BlockingPipe(core, connection, self._wave.get()))
+                    if is_batched
+                    else None
+                )
             if pipe is not None:
                 result = pipe.send(send, deadline)
             if result is USE_UNARY:

@@ -16,13 +16,28 @@ from ._generated.objects_pb2 import StreamRequest
 from ._pipe import ACCEPT_SECONDS_MAX, IDLE_SECONDS, USE_UNARY, Pipe
 
 
+class Wave:
+    """Callers that are woken together send their next requests together, so the writers wait for them."""
+
+    def __init__(self) -> None:
+        # The mailboxes whose callers have a response, and have not run yet.
+        self.woken: set[object] = set()
+        # The signals of the writers that have requests.
+        self.held: set[queue.SimpleQueue[None]] = set()
+
+    def release_if_over(self) -> None:
+        while self.held and not self.woken:
+            with contextlib.suppress(KeyError):
+                self.held.pop().put(None)
+
+
 class BlockingPipe(Pipe["queue.SimpleQueue[Any]"]):
-    def __init__(self, core: Core, connection: Connection) -> None:
+    def __init__(self, core: Core, connection: Connection, wave: Wave) -> None:
         super().__init__(core, connection)
+        self._wave = wave
         self._lock = threading.Lock()
-        # The writer waits for this signal: first for the server's headers, and then for requests.
+        self._has_headers = threading.Event()
         self._wake_up: queue.SimpleQueue[None] = queue.SimpleQueue()
-        self._is_writer_waiting = False
         self._call: Any = None
         self._threads = [threading.Thread(target=self._read, name="understudy", daemon=True)]
         _background.pipes.get().add(self)
@@ -35,16 +50,15 @@ class BlockingPipe(Pipe["queue.SimpleQueue[Any]"]):
     def send(self, send: Send, deadline: float) -> Any:
         """Returns the response or a `Failure`."""
         mailbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        tag, result = 0, None
+        wave, tag, result = self._wave, 0, None
         try:
             with self._lock:
                 if not self.is_open:
                     return USE_UNARY
                 tag = self._last_tag = self._last_tag + 1
                 self._unsent[tag] = send, deadline, mailbox
-                if self._is_writer_waiting:
-                    self._wake_up.put(None)
-                    self._is_writer_waiting = False
+            wave.held.add(self._wake_up)
+            wave.release_if_over()
             result = mailbox.get(timeout=send.timeout)
         except queue.Empty:
             pass
@@ -52,6 +66,8 @@ class BlockingPipe(Pipe["queue.SimpleQueue[Any]"]):
             if result is None:
                 with self._lock:
                     result = self._withdraw(tag) if mailbox.empty() else mailbox.get()
+            wave.woken.discard(mailbox)
+            wave.release_if_over()
         return result
 
     def close(self) -> None:
@@ -64,11 +80,13 @@ class BlockingPipe(Pipe["queue.SimpleQueue[Any]"]):
     def _cancel(self, error: Any = None) -> None:
         with self._lock:
             self._end(error)
+        self._has_headers.set()
         self._wake_up.put(None)
         if (call := self._call) is not None:
             call.cancel()
 
     def _deliver(self, waiter: "queue.SimpleQueue[Any]", result: object) -> None:
+        self._wave.woken.add(waiter)
         waiter.put(result)
 
     def _read(self) -> None:
@@ -76,7 +94,7 @@ class BlockingPipe(Pipe["queue.SimpleQueue[Any]"]):
             start = stub(self._connection.channel.stream_stream, EXECUTE_STREAM)
             call = self._call = start(self._batches(), metadata=self._core.headers())
             if self.is_open and self._accept(call.initial_metadata()):
-                self._wake_up.put(None)
+                self._has_headers.set()
             for message in call if self.is_open else ():
                 with self._lock:
                     self._on_message(message)
@@ -91,21 +109,26 @@ class BlockingPipe(Pipe["queue.SimpleQueue[Any]"]):
 
     def _batches(self) -> Iterator[StreamRequest]:
         self._threads.append(threading.current_thread())
-        is_in_use = self._wait(ACCEPT_SECONDS_MAX) and self._is_accepted
-        while is_in_use and self.is_open:
+        self._has_headers.wait(ACCEPT_SECONDS_MAX)
+        while self._is_accepted and self.is_open:
+            is_idle = not self._wait_for_requests()
             with self._lock:
                 batch = self._take_batch()
-                self._is_writer_waiting = batch is None
+                if is_idle and not self._sent and not self._unsent:
+                    self._end()
+                elif batch is not None and self._unsent:
+                    self._wake_up.put(None)
             if batch is not None:
                 yield batch
-            elif not self._wait(IDLE_SECONDS):
-                with self._lock:
-                    if not self._sent and not self._unsent:
-                        self._end()
         self._cancel()
 
-    def _wait(self, seconds: float) -> bool:
-        with contextlib.suppress(queue.Empty):
-            self._wake_up.get(timeout=seconds)
-            return True
-        return False
+    def _wait_for_requests(self) -> bool:
+        try:
+            self._wake_up.get(timeout=IDLE_SECONDS)
+        except queue.Empty:
+            # An interrupted caller may have left its mailbox behind.
+            self._wave.woken.clear()
+            return False
+        while not self._wake_up.empty():
+            self._wake_up.get()
+        return True
