@@ -44,7 +44,8 @@ export class Channel {
       .once("remoteSettings", () => this.#onReady())
       .on("goaway", () => this.retire())
       .on("error", (error: Error) => this.close(error instanceof AggregateError ? error.errors.join("; ") : error.message));
-    socket.on("close", () => this.close()).unref();
+    // Node.js forgets `unref` when it moves on to another IP address.
+    socket.on("close", () => this.close()).on("connect", () => this.#updateRef()).unref();
     this.#session.on("close", () => this.close());
   }
 
@@ -57,12 +58,13 @@ export class Channel {
     const scheme = this.socket instanceof TLSSocket ? "https" : "http";
     const rpc: Rpc = new Rpc({ ":scheme": scheme, ":authority": this.address, ":path": path, ...headers }, listener, () => {
       this.#calls.delete(rpc);
-      if (this.streams.delete(rpc) && this.streams.size === 0) this.socket.unref();
+      if (this.streams.delete(rpc)) this.#updateRef();
       if (this.state === "retired" && this.#calls.size === 0) this.close();
     });
     this.#calls.add(rpc);
     this.#idleMs = 0;
-    if (isStream && this.streams.add(rpc).size === 1) this.socket.ref();
+    if (isStream) this.streams.add(rpc);
+    this.#updateRef();
     void Promise.resolve().then(() => this.#start(rpc));
     return rpc;
   }
@@ -82,6 +84,12 @@ export class Channel {
     for (const rpc of this.#calls) rpc.cancel(why);
     this.#session.destroy();
     this.socket.destroy();
+  }
+
+  #updateRef(): void {
+    if (this.state === "closed") return;
+    if (this.streams.size > 0) this.socket.ref();
+    else this.socket.unref();
   }
 
   #start(rpc: Rpc): void {

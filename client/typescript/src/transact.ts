@@ -153,6 +153,8 @@ export class Transacting<T> {
           chain.slot++;
         } else if (chain && error.reason === "CROSS_SHARD" && !chain.isInOneShard) {
           chain.isInOneShard = true;
+        } else if (commits && isRefusalOfKeys(error) && !(await finished.run.isConsistent())) {
+          return undefined;
         } else {
           throw error;
         }
@@ -167,4 +169,9 @@ export class Transacting<T> {
     const transaction = commits ? run.toTransaction() : new Transaction(this.writer, this.namespace);
     return this.#chain?.send(transaction, run, !commits, call) ?? transaction.send(call, undefined, (written) => written);
   }
+}
+
+/** True if the server has refused a write for its keys or its size, and so has not checked whether the reads behind it are current. */
+function isRefusalOfKeys({ reason, metadata }: NotApplied): boolean {
+  return metadata.operation === undefined && ["CROSS_SHARD", "TOO_LARGE", "PERMISSION_DENIED"].includes(reason);
 }

@@ -33,6 +33,16 @@ for (const kind of ["dropping", "silent"]) {
   });
 }
 
+test("an idle client does not keep the process alive, although it has connected to the second address of a name", async (t) => {
+  const { port } = await startFake(t, { execute: () => APPLIED });
+  const output = await run(`${IMPORT}
+    (await import("node:dns")).default.lookup = (_host, _options, done) => setImmediate(done, null, ["127.0.0.2", "127.0.0.1"].map((address) => ({ address, family: 4 })));
+    await new Client(["localhost:${port}"]).namespace("shop").add("k", 1);
+    console.log(process.getActiveResourcesInfo().filter((name) => /TCP|Timeout/.test(name)).join());
+    process.exit();`);
+  assert.equal(output, "");
+});
+
 const WAYS_TO_LEAVE = {
   "return while an event is awaited": (events) => Promise.all([events.next(), events.return()]),
   "throw while an event is awaited": (events) => Promise.all([events.next(), assert.rejects(events.throw(new RangeError()), RangeError)]),

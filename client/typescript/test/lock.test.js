@@ -194,8 +194,14 @@ test("a waiter that may not follow the log watches its shard", async (t) => {
 
 test("a waiter that is never woken reads the lock again", async (t) => {
   const read = (_, n) => (n === 0 ? QUEUED : { objects: [{}] });
-  const { shop } = await startFake(t, { execute: (_, n) => (n === 0 ? TAKEN : APPLIED), read, follow: () => [{}] });
-  assert.ok((await shop.lock("k", LONG)).held);
+  const { address } = await startFake(t, { execute: (_, n) => (n === 0 ? TAKEN : APPLIED), read, follow: () => [{}] });
+  // The library keeps the timer function that it finds at its import, so the wait can be shortened only in a new process.
+  const source = `import timers from "node:timers";
+    const original = timers.setTimeout;
+    timers.setTimeout = function setTimeout(callback, ms) { return original(callback, ms === 30_000 ? 200 : ms); };
+    const { Client } = await import("understudy-client");
+    await new Client(["${address}"]).namespace("shop").lock("k", { ttlMs: 600_000 });`;
+  await promisify(execFile)(process.execPath, ["--input-type=module", "--eval", source], { env: {}, timeout: 90_000 });
 });
 
 test("a lock is lost while the machine is suspended", async (t) => {

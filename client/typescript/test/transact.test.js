@@ -48,6 +48,15 @@ test("a result or an exception from inconsistent reads is not passed on", async 
   }
 });
 
+test("the refusal of a write that came from inconsistent reads is not passed on", async (t) => {
+  const read = ({ keys }, n) => ({ objects: keys.map((key) => ({ object: { key, components: [{}], pair: { version: n === 0 ? 1n : 2n } } })) });
+  const { shop, requests } = await startFake(t, { read, execute: (_, n) => (n === 1 ? APPLIED : refusal("PERMISSION_DENIED")) });
+  const body = async (tx) => tx.put("c", `${(await tx.get("a")).position.version}${(await tx.get("b")).position.version}`);
+  await shop.transact(body);
+  await failure(shop.transact(body), NotApplied, "PERMISSION_DENIED");
+  assert.equal(requests.execute.length, 3);
+});
+
 test("reads show the run's own writes, and the handle ends with its run", async (t) => {
   const { shop, requests } = await startFake(t, { read: absent, execute: () => APPLIED });
   const { value: handle } = await shop.transact(async (tx) => {
