@@ -107,7 +107,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="bash .ci/python bench-redis", description=__doc__)
     parser.add_argument("binary", help="the path of the program understudy")
     parser.add_argument(
-        "seconds", nargs="?", type=float, default=0.5, help="the length of one measurement (default: 0.5)"
+        "seconds", nargs="?", type=float, default=0.4, help="the length of one measurement (default: 0.4)"
     )
     arguments = parser.parse_args()
     if not 0.1 <= arguments.seconds <= 10:
