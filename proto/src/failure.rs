@@ -119,8 +119,10 @@ reasons! {
     /// request can never run. The message says which case applies.
     ///
     /// - Applied: no
-    /// - Metadata: `first_pair`, if present, is the log position at which the id was first used.
-    /// - What to do: Use a new sequence number or idempotency key. Two processes must not use the same client id.
+    /// - Metadata: `first_applied` says whether the first request took effect: `yes`, `no` or `unknown`. Servers of version 0.3
+    ///   omit it. `first_pair`, if present, is the log position at which the id was first used.
+    /// - What to do: If this request retries an action, use a new idempotency key only if `first_applied` is `no`. Otherwise the
+    ///   action may run twice. For another action, use a new key or sequence number. Two processes must not use the same client id.
     RequestIdReused = "REQUEST_ID_REUSED", InvalidArgument, Stop;
     /// The namespace does not exist. A node first checks with the managers for up to 500 ms, in case the namespace is
     /// new. The Rust client returns this error only after a manager has confirmed it.

@@ -1,5 +1,9 @@
 //! Maps a key to a shard of its namespace. Clients and nodes share this computation.
 
+/// The prefix of the *anchor*, a key that a transaction only tests. As its smallest key, the anchor chooses the shard that
+/// coordinates the transaction, and so remembers its idempotency key. Testing an anchor needs no grant.
+pub const ANCHOR_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0understudy/";
+
 /// Returns the part of a key that decides its shard. As in Redis Cluster, this is the text between the first `{` and
 /// the next `}` if that is not empty, and otherwise the entire key.
 pub fn tag(key: &[u8]) -> &[u8] {

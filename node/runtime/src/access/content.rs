@@ -9,6 +9,7 @@ use super::rights::{Resource, Rights};
 use super::sanitize::short_name;
 use understudy_proto::failure::Failure;
 use understudy_proto::large_file::{APART_PREFIX, COMPONENT};
+use understudy_proto::shard_of_key::ANCHOR_PREFIX;
 use understudy_proto::v1::{self, op};
 use understudy_protocol::computed::DELETE_PREFIX;
 use understudy_protocol::tables::access::Right;
@@ -68,8 +69,11 @@ impl NeedsRights for v1::ExecuteRequest {
                 require(Right::Write, APART_PREFIX.as_bytes())?;
             }
         }
-        let mut conditions = self.preconditions.iter();
-        conditions.try_for_each(|condition| require(Right::Read, &condition.key))
+        // Without an operation, nothing above has shown that the caller may use the namespace.
+        let tested = self.preconditions.iter().map(|condition| &condition.key);
+        let mut tested =
+            tested.filter(|key| self.ops.is_empty() || !key.starts_with(ANCHOR_PREFIX));
+        tested.try_for_each(|key| require(Right::Read, key))
     }
 
     fn on(&self) -> String {
@@ -359,6 +363,10 @@ mod tests {
         };
         assert_allowed(&execute(&["a/1", "a/2"], &["a/3"]), true);
         assert_allowed(&execute(&["a/1", "b/2"], &[]), false);
+        let anchor = str::from_utf8(ANCHOR_PREFIX).unwrap();
+        assert_allowed(&execute(&["a/1"], &[anchor]), true);
+        assert_allowed(&execute(&[anchor], &[]), false);
+        assert_allowed(&execute(&[], &[anchor]), false);
         assert_allowed(&execute(&["a/1"], &["b"]), false);
         assert_allowed(&execute(&[], &[]), false);
         for (function, input, expected) in [

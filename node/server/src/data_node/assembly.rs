@@ -158,6 +158,7 @@ pub(super) fn start(
         stopping_peers: StoppingPeers::default(),
         backup_permits: Arc::new(Semaphore::new(budget.transfers(BACKUP_STREAMS_MAX))),
         has_memory_limit: budget.limit.is_some(),
+        site: config.site.clone(),
         check_write: etcd::check_native_write,
         store_reads: StoreReads::new(),
         serving_since: tokio::time::Instant::now(),

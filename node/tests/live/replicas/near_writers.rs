@@ -6,8 +6,9 @@ use crate::{cluster, serving};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use understudy_client::{Client, Settings};
-use understudy_devcluster::local_cluster::Shape;
-use understudy_proto::v1::NamespacePolicy;
+use understudy_devcluster::local_cluster::{MemberRole, Shape};
+use understudy_proto::v1::objects_client::ObjectsClient;
+use understudy_proto::v1::{ExecuteRequest, NamespacePolicy, Op, op};
 
 const NAMESPACE: &str = "notes";
 const SHARDS: u32 = 4;
@@ -56,6 +57,28 @@ async fn primaries_follow_their_writers_from_site_to_site_without_a_failed_write
         }
         load.wait_for_writes(100).await;
         load.end().await;
+    }
+
+    // A write without a site counts for the node that has received it.
+    let mut members = cluster.members().iter();
+    let node = members.find(|it| it.role == MemberRole::Node && it.site == "eu");
+    let mut node = ObjectsClient::connect(node.unwrap().endpoint())
+        .await
+        .unwrap();
+    let polling = Polling::every_ms(10, TIMEOUT);
+    while primaries(&client).await != BTreeSet::from(["eu".to_string()]) {
+        for number in 0..50 {
+            let (key, value) = (number.to_string().into(), "v".into());
+            let kind = Some(op::Kind::Put(op::Put { key, value }));
+            let write = node.execute(ExecuteRequest {
+                namespace: NAMESPACE.to_string(),
+                ops: vec![Op { kind }],
+                idempotency_key: rand::random::<u128>().to_string().into(),
+                ..ExecuteRequest::default()
+            });
+            write.await.unwrap();
+        }
+        pause!(polling, "the primaries ignore writes without a site");
     }
     assert_eq!(cluster.stop().await, Vec::<String>::new());
 }

@@ -231,6 +231,9 @@ fn check_fence(local: &LocalReplica, request: &Request, entry: &DedupEntry) -> R
 
 /// Fails if the request id was already used by a different request or by a fence. The fingerprint is the hash of a
 /// request's content. `batch` is the store batch that writes the entry.
+///
+/// The refusal says whether the first request was applied. That is as true as the response to a retry of the first request,
+/// because both come from a settled entry. No invariant depends on it: the check logs nothing, and lets no request run.
 fn check_same_content(
     local: &LocalReplica,
     tracker: &Tracker,
@@ -242,25 +245,36 @@ fn check_same_content(
         return Ok(());
     }
     // A *settled* record is durable and, in an `in_sync` shard, committed.
-    let survives_failover = local.is_settled(batch, entry.position)
-        && (local.is_in_sync() || tracker.is_at_all_candidates(local, entry.position));
+    let is_settled = local.is_settled(batch, entry.position);
+    let survives_failover =
+        is_settled && (local.is_in_sync() || tracker.is_at_all_candidates(local, entry.position));
     if is_fenced(entry) && !survives_failover {
         // A failover could still drop the fence, and another attempt could then execute.
         let why = "an outcome lookup fenced this request id, and the fence has not reached every copy yet; retry";
         return Err(Failure::no(Reason::Starting, why));
     }
-    let mut failure = reused(request.id, is_fenced(entry));
+    // The entry of a part of a transaction across shards, or of a conflict, does not say whether the request is in effect.
+    let may_hide = may_hide_other_content(local, entry);
+    let is_applied = matches!(entry.outcome, Outcome::Applied(_));
+    let is_known = entry.fate == Fate::InEffect && entry.conflicts.is_empty();
+    let is_known = is_known && (is_applied || !may_hide) && !is_fence(request);
+    if is_known && !is_settled {
+        let why = "a write with this id and other content is still being committed; retry";
+        return Err(Failure::no(Reason::Starting, why));
+    }
+    let first_applied = is_known.then_some(is_applied);
+    let mut failure = reused(request.id, is_fenced(entry), first_applied);
     // An old primary may have executed this content under the same id, in a record that this log lacks. The error then
     // says that only this attempt did not run, and that an earlier one may have: the argument of `for_this_attempt` is
     // `earlier_may_have_run`.
-    if may_hide_other_content(local, entry) && !is_fence(request) {
+    if may_hide && !is_fence(request) {
         failure = failure.for_this_attempt(true);
     }
     Err(failure.with("first_pair", entry.position.to_string()))
 }
 
 /// Returns the refusal of a request whose id belongs to another request or to a fence.
-pub fn reused(id: RequestId, is_fenced: bool) -> Failure {
+pub fn reused(id: RequestId, is_fenced: bool, first_applied: Option<bool>) -> Failure {
     let why = match is_fenced {
         true if id.client.is_keyed() => {
             "an outcome lookup fenced this idempotency key; retry with a new key"
@@ -269,7 +283,14 @@ pub fn reused(id: RequestId, is_fenced: bool) -> Failure {
         false if id.client.is_keyed() => "this idempotency key was used before with other content",
         false => "this request id was used before with other content",
     };
-    Failure::no(Reason::RequestIdReused, why)
+    let (first_applied, suffix) = match first_applied {
+        Some(true) => ("yes", ", and that write was applied"),
+        Some(false) if is_fenced => ("no", ""),
+        Some(false) => ("no", ", and that write changed nothing"),
+        None => ("unknown", ""),
+    };
+    let failure = Failure::no(Reason::RequestIdReused, format!("{why}{suffix}"));
+    failure.with("first_applied", first_applied)
 }
 
 /// Whether a request with other content may have run under the entry's id, on another branch of the log.

@@ -108,6 +108,8 @@ pub struct Node {
     pub stop: Stop,
     pub stopping_peers: StoppingPeers,
     pub has_memory_limit: bool,
+    /// The site for which a request counts if it names none.
+    pub site: String,
     /// Refuses the native writes that would break the guarantees of another API on the same namespace.
     pub check_write: fn(&Namespace, &v1::ExecuteRequest) -> Result<(), Failure>,
     /// Limits concurrent backup streams, because each one occupies a thread and makes the store keep overwritten data.
@@ -134,6 +136,11 @@ impl std::fmt::Debug for Node {
 
 /// Namespaces.
 impl Node {
+    /// Returns the site for which a request counts.
+    pub fn site_of<'a>(&'a self, named: &'a str) -> &'a str {
+        if named.is_empty() { &self.site } else { named }
+    }
+
     pub fn namespace(&self, name: &str) -> Result<Arc<Namespace>, Failure> {
         let directory = self.directory.read();
         directory.namespace(name).ok_or_else(|| {

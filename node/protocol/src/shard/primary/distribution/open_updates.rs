@@ -125,7 +125,7 @@ impl OpenUpdates {
         }
         let why =
             "this request id is that of an update with other content, which waits for consent";
-        let failure = Failure::no(Reason::RequestIdReused, why);
+        let failure = Failure::no(Reason::RequestIdReused, why).with("first_applied", "unknown");
         Some(Err(failure.with("first_pair", open.opened.to_string())))
     }
 

@@ -158,7 +158,7 @@ fn refused_by(local: &LocalReplica, id: RequestId, index: u32, refusal: Refusal)
         Refusal::DiskFull => (Reason::StorageFull, "is on a disk that is nearly full"),
         Refusal::TooFewInSync => (Reason::InSyncTooFew, "has too few copies in sync"),
         Refusal::Reused | Refusal::Fenced => {
-            let failure = reused(id, refusal == Refusal::Fenced);
+            let failure = reused(id, refusal == Refusal::Fenced, None);
             return match local.assignment().oldest_open_cut {
                 // A store that a forced promotion left behind may hold the decision of an earlier attempt.
                 Some(_) => failure.for_this_attempt(true),

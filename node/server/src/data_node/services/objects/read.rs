@@ -70,7 +70,7 @@ pub(super) fn check(
     // A read that another node will serve is counted there.
     if !is_remote {
         let site = Some(&request.site).filter(|site| site.len() <= NAME_BYTES_MAX);
-        let site = site.map_or("", String::as_str);
+        let site = site.map_or("", |site| node.site_of(site));
         let usage = &node.counts.usage;
         usage.count_read(namespace.id, site, request.keys.len(), !at_primary);
     }
@@ -186,6 +186,9 @@ pub(super) async fn attempt(
             primary.ok_or_else(|| node.local_refusal(shard, failure, !request.refuse_forwarding))?
         }
     };
+    if request.site.is_empty() {
+        request.site.clone_from(&node.site);
+    }
     let (shards, deadline) = ([shard], Deadline::after(now, request.deadline_ms));
     let forward = node.forward(caller, primary, &shards, deadline);
     let response = forward.read_keys(request).await;

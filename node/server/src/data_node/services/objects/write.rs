@@ -138,8 +138,9 @@ pub(super) fn check(
         node.check_consent(&namespace)?;
     }
     (node.check_write)(&namespace, request)?;
-    let track_site = namespace.settings.primary_near_writers && !site.is_empty();
-    let site = track_site.then(|| site.as_str().into());
+    let caller_site = node.site_of(&request.site);
+    let track_site = namespace.settings.primary_near_writers && !caller_site.is_empty();
+    let site = track_site.then(|| caller_site.into());
     let deadline = Deadline::after(arrived, request.deadline_ms).0;
     // Any process may retry a keyed write. So no caller can release its outcome, or know that an attempt is the first.
     let is_keyed = id.client.is_keyed();
@@ -192,7 +193,7 @@ pub(super) fn check(
     let primary = node.other_primary(shard);
     if primary.is_none() {
         let usage = &node.counts.usage;
-        usage.count_update(namespace.id, &request.site, &content.ops);
+        usage.count_update(namespace.id, caller_site, &content.ops);
     }
     let is_read = |op: &Op| matches!(op, Op::Get { .. });
     let has_reads = content.ops.iter().any(is_read);
@@ -446,6 +447,9 @@ impl<'a> Write<'a> {
                 Step::Forward(primary) => break primary,
             };
         };
+        if request.site.is_empty() {
+            request.site.clone_from(&node.site);
+        }
         let shards = [shard];
         let mut forward = node.forward(caller, to, &shards, deadline);
         // A function call depends on the node that has built it.
