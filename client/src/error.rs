@@ -203,6 +203,16 @@ impl Error {
         }
     }
 
+    /// For `REQUEST_ID_REUSED`, returns whether the first write under the id or idempotency key was applied. `None` for other
+    /// errors, and if the server does not know.
+    pub fn first_applied(&self) -> Option<bool> {
+        match self.failure()?.metadata.get("first_applied")?.as_str() {
+            "yes" => Some(true),
+            "no" => Some(false),
+            _ => None,
+        }
+    }
+
     /// Adjusts the error of a call, given that an earlier call with the same request id may have run. A refusal does
     /// not become `OutcomeUnknown`, because callers retry that error in a loop, which would then never end.
     #[cfg(feature = "grpc")]

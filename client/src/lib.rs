@@ -159,6 +159,7 @@ pub use {
     calls::resolve_conflict::Decision,
     calls::scan::{Page, PageWithExpiry, Scan},
     calls::subscribers::Subscribers,
+    calls::transact::{Transact, Transacted, Transaction},
     calls::update::Expected,
     calls::verify::{Verified, VerifiedCopy},
     calls::watch::{Change, DetailedEvent, Event, Watch},

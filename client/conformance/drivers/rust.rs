@@ -11,8 +11,8 @@ use tokio::sync::Notify;
 use understudy_client::v1::log_record::Kind;
 use understudy_client::{
     Class, Client, Error, Event, Follow, Lock, LogEvent, LogPosition, Mirror, MirrorEventKind,
-    Modification, Namespace, Object, ObjectWithExpiry, Outcome, Settings, Watch, Write, Written,
-    object, v1,
+    Modification, Namespace, Object, ObjectWithExpiry, Outcome, Settings, Transacted, Transaction,
+    Watch, Write, Written, object, v1,
 };
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -51,6 +51,7 @@ fn main() -> Fallible<()> {
         // A busy machine must not look like a broken connection, or the runner would count extra attempts.
         connect_timeout: DEADLINE,
         keepalive_timeout: DEADLINE,
+        site: std::env::var("SITE").unwrap_or_default(),
         ..Settings::default()
     };
     let runtime = tokio::runtime::Runtime::new()?;
@@ -103,6 +104,7 @@ impl Driver {
             "open" => self.open(&namespace, command).await,
             "next" => self.next().await,
             "modify" => modify(&namespace, command).await,
+            "transact" => transact(&namespace, command).await,
             "create_namespace" => {
                 let (policy, if_not_exists) = (policy(command)?, command["if_not_exists"] == true);
                 let created = self
@@ -288,6 +290,7 @@ async fn modify(namespace: &Namespace, command: &Json) -> Fallible<Json> {
     let name = from_hex(command["name"].as_str().unwrap_or_default())?;
     let action = match text(command, "action")? {
         "append" => Modification::Set(bytes(command, "value")?),
+        "double" => Modification::SetCounter(1),
         "keep" => Modification::Keep,
         "delete" => Modification::Delete,
         other => return Err(format!("unknown action {other}").into()),
@@ -295,6 +298,10 @@ async fn modify(namespace: &Namespace, command: &Json) -> Fallible<Json> {
     let function = |object: Option<&Object>| match (&action, object.and_then(|it| it.data(&name))) {
         (Modification::Set(suffix), Some(old)) => {
             Modification::Set([&old[..], suffix].concat().into())
+        }
+        (Modification::SetCounter(absent), _) => {
+            let old = object.and_then(|it| it.counter(&name));
+            Modification::SetCounter(old.map_or(*absent, |old| 2 * old))
         }
         _ => action.clone(),
     };
@@ -307,6 +314,61 @@ async fn modify(namespace: &Namespace, command: &Json) -> Fallible<Json> {
         Ok(None) => json!({ "result": "kept" }),
         Err(error) => error_json(&error),
     })
+}
+
+/// The error of a transaction's function, with the values that it has read.
+#[derive(Debug, thiserror::Error)]
+#[error("the counters are too low")]
+struct TooLow(Vec<Json>);
+
+async fn transact(namespace: &Namespace, command: &Json) -> Fallible<Json> {
+    let (steps, mut runs) = (command["steps"].as_array().ok_or("steps is not a list")?, 0);
+    let mut call = namespace.transact(|transaction| {
+        runs += 1;
+        run_steps(transaction, steps)
+    });
+    if let Some(key) = command["idempotency_key"].as_str() {
+        call = call.idempotency_key(key.to_string());
+    }
+    let mut response = match call.await.map(Transacted::value) {
+        Ok(Some(reads)) => json!({ "result": "applied", "reads": reads }),
+        Ok(None) => json!({ "result": "duplicate" }),
+        Err(error) => match error.downcast::<TooLow>() {
+            Ok(raised) => json!({ "result": "raised", "reads": raised.0 }),
+            Err(error) => error_json(&*error.downcast::<Error>()?),
+        },
+    };
+    response["runs"] = json!(runs);
+    Ok(response)
+}
+
+async fn run_steps(transaction: Transaction, steps: &[Json]) -> Fallible<Vec<Json>> {
+    let (mut reads, mut sum) = (Vec::new(), 0);
+    for step in steps {
+        let key = || bytes(step, "key");
+        match text(step, "op")? {
+            "get" => {
+                let object = transaction.get(key()?).await?;
+                sum += object.as_ref().and_then(|it| it.counter("")).unwrap_or(0);
+                let value = object.and_then(|it| it.component("").cloned());
+                reads.push(value_json(value.map(object::wire_value).as_ref()));
+            }
+            "put" => transaction.put(key()?, bytes(step, "value")?),
+            "add" => transaction.add(key()?, "", text(step, "delta")?.parse()?),
+            "delete" => transaction.delete(key()?),
+            "extend" => {
+                let object = transaction.get(key()?).await?;
+                let old = object
+                    .and_then(|it| it.value().cloned())
+                    .unwrap_or_default();
+                transaction.put(key()?, [old, bytes(step, "value")?].concat());
+            }
+            "require" if sum < text(step, "at_least")?.parse()? => return Err(TooLow(reads).into()),
+            "require" => {}
+            other => return Err(format!("unknown step {other}").into()),
+        }
+    }
+    Ok(reads)
 }
 
 fn policy(command: &Json) -> Fallible<v1::NamespacePolicy> {
@@ -437,7 +499,7 @@ fn error_json(error: &Error) -> Json {
         _ => "not_applied",
     };
     let reason = error.failure().map(|failure| failure.reason.as_str());
-    json!({ "result": result, "reason": reason, "message": error.to_string() })
+    json!({ "result": result, "reason": reason, "message": error.to_string(), "first_applied": error.first_applied() })
 }
 
 fn object_json(object: &Object) -> Json {

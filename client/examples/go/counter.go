@@ -26,7 +26,10 @@ import (
 const serviceConfig = `{
 	"loadBalancingConfig": [{"round_robin": {}}],
 	"methodConfig": [{
-		"name": [{"service": "understudy.v1.Objects", "method": "Execute"}],
+		"name": [
+			{"service": "understudy.v1.Objects", "method": "Execute"},
+			{"service": "understudy.v1.Objects", "method": "Read"}
+		],
 		"timeout": "30s",
 		"waitForReady": true,
 		"retryPolicy": {

@@ -28,7 +28,9 @@ public final class Counter {
     private static final Map<String, ?> SERVICE_CONFIG = Map.of(
         "loadBalancingConfig", List.of(Map.of("round_robin", Map.of())),
         "methodConfig", List.of(Map.of(
-            "name", List.of(Map.of("service", "understudy.v1.Objects", "method", "Execute")),
+            "name", List.of(
+                Map.of("service", "understudy.v1.Objects", "method", "Execute"),
+                Map.of("service", "understudy.v1.Objects", "method", "Read")),
             "timeout", "30s",
             "waitForReady", true,
             "retryPolicy", Map.of(

@@ -1,30 +1,28 @@
 //! A lock with renewal and a fencing token, built on conditional writes and the request log.
 //!
 //! The lock is an object whose plain value is its holder's random *owner* id, and which has a time to live. All libraries
-//! store it in this form. This module acquires the lock, and `guard` holds it.
+//! store it in this form. This module acquires the lock, `queue` waits for it, and `guard` holds it.
 
 mod claim;
 mod guard;
 mod moment;
+mod queue;
 
 pub use guard::Lock;
 
-use super::shard_changes::{ShardChanges, ShardEvent};
 use crate::error::Error;
 use crate::namespace::Namespace;
 use bytes::Bytes;
 use claim::{Claim, Response};
+use queue::Waiter;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use understudy_proto::failure::Failure;
-use understudy_proto::{LogPosition, shard_of_key::shard_index, v1};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
 const TTL_MIN: Duration = Duration::from_millis(100);
-/// A waiter tries again after this time even if nothing has woken it, because its node may be frozen behind a proxy.
-const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// A builder for [`Namespace::lock`]. Awaiting it waits for the lock for ever. Dropping its future ends the wait.
 #[derive(Clone, Debug)]
@@ -36,8 +34,8 @@ pub struct AcquireLock {
 }
 
 impl Namespace {
-    /// Acquires the lock that is stored in the object `key`, and renews it in the background. The lock is neither fair nor
-    /// reentrant. A namespace in mode `lazy` is refused, because a lazy failover can orphan an acquisition.
+    /// Acquires the lock that is stored in the object `key`, and renews it in the background. Waiters get the lock in the order
+    /// of their arrival. The lock is not reentrant. A namespace in mode `lazy` is refused, because a lazy failover can orphan an acquisition.
     pub fn lock(&self, key: impl Into<Bytes>) -> AcquireLock {
         AcquireLock {
             namespace: self.clone(),
@@ -65,23 +63,26 @@ impl AcquireLock {
         let left = || time.saturating_sub(began.elapsed());
         let new_claim = || Claim::new(self.namespace.clone(), self.key.clone(), self.ttl);
         let (mut claim, mut failures) = (new_claim(), 0);
-        let mut is_log_denied = false;
+        let (mut waiter, mut first_in_queue) = (None::<Waiter>, None);
         loop {
             let deadline = match time.is_zero() {
                 true => settings.deadline,
                 false => left().max(settings.attempt_timeout).min(settings.deadline),
             };
-            let result = match claim.acquire(deadline).await {
+            let result = match claim.acquire(first_in_queue.take(), deadline).await {
                 Ok(Response::Acquired { token, sent }) => {
+                    if let Some(waiter) = &mut waiter {
+                        waiter.on_acquired();
+                    }
                     return Ok(Some(Lock::new(claim, token, sent)));
                 }
-                Ok(Response::Taken(_)) if left().is_zero() => return Ok(None),
+                Ok(Response::Taken(_)) if left().is_zero() => break,
                 Ok(Response::Taken(at)) => {
-                    let removed = self.until_removed(at, &mut is_log_denied);
-                    match timeout(left().min(WAIT_MAX), removed).await {
-                        Ok(result) => result,
-                        Err(_) if left().is_zero() => return Ok(None),
-                        Err(_) => Ok(()),
+                    let new_waiter = || Waiter::new(&self.namespace, &self.key, at);
+                    let turn = waiter.get_or_insert_with(new_waiter).until_turn();
+                    match timeout(left(), turn).await {
+                        Ok(turn) => turn.map(|name| first_in_queue = name),
+                        Err(_) => break,
                     }
                 }
                 Ok(Response::Void(last)) => {
@@ -103,38 +104,11 @@ impl AcquireLock {
                 Err(error) => return Err(error),
             }
         }
-    }
-
-    /// Follows the changes of the key's shard until the object may have been removed after this position.
-    async fn until_removed(
-        &self,
-        after: LogPosition,
-        is_log_denied: &mut bool,
-    ) -> Result<(), Error> {
-        let shard = shard_index(&self.key, self.namespace.route().await?.shard_count());
-        let mut log = ShardChanges::new(&self.namespace, shard, &self.key, after).follow();
-        loop {
-            match log.next(is_log_denied).await? {
-                ShardEvent::Change(change) => {
-                    if change
-                        .changes
-                        .iter()
-                        .any(|it| it.key == self.key && removes(it))
-                    {
-                        return Ok(());
-                    }
-                }
-                ShardEvent::Progress => {}
-                ShardEvent::Gap | ShardEvent::End => return Ok(()),
-            }
+        if let Some(waiter) = waiter {
+            waiter.leave().await;
         }
+        Ok(None)
     }
-}
-
-/// Whether the change only removes components. A renewal has none.
-fn removes(change: &v1::ObjectChange) -> bool {
-    let is_removal = |it: &v1::ComponentChange| it.new.is_none() && it.added.is_none();
-    !change.components.is_empty() && change.components.iter().all(is_removal)
 }
 
 impl IntoFuture for AcquireLock {

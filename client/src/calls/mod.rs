@@ -23,6 +23,8 @@ pub(crate) mod resolve_conflict;
 pub(crate) mod scan;
 mod shard_changes;
 pub(crate) mod subscribers;
+pub(crate) mod transact;
+pub(crate) mod turns;
 pub(crate) mod update;
 pub(crate) mod usage;
 pub(crate) mod verify;

@@ -1,5 +1,7 @@
 //! Changes one object by a function of its current state, and keeps the parts that the function does not set.
 
+use super::update::check_not_counter;
+use super::write::Write;
 use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::object::{Object, Written};
@@ -8,17 +10,21 @@ use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::time::Duration;
+use understudy_proto::failure::Failure;
 
 /// The result of the function of [`Namespace::modify`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Modification {
     /// Sets the plain value, or the [component](Modify::component). Other components and the time to live stay.
+    /// Replacing a counter is refused.
     Set(Bytes),
     /// Writes nothing.
     Keep,
     /// Deletes the whole object.
     Delete,
+    /// Like `Set`, for a counter. Replacing bytes is refused.
+    SetCounter(i64),
 }
 
 type Function<'a> = Box<dyn FnMut(Option<&Object>) -> Modification + Send + 'a>;
@@ -38,7 +44,7 @@ impl Namespace {
     /// until the client's `deadline` setting, so the function may run several times. Returns the applied write, or `None`
     /// after [`Modification::Keep`].
     ///
-    /// The loop takes no idempotency key, because each of its rounds is a different request.
+    /// The loop takes no idempotency key, because each of its rounds is a different request. [`Namespace::transact`] takes one.
     pub fn modify<'a>(
         &self,
         key: impl Into<Bytes>,
@@ -69,18 +75,47 @@ impl Modify<'_> {
 
     pub async fn send(mut self) -> Result<Option<Written>, Error> {
         let (namespace, key) = (&self.namespace, &self.key);
-        let next = |current: Option<&Object>| match (self.function)(current) {
-            Modification::Set(value) => {
-                let write = namespace.set_component(key.clone(), self.name.clone(), value);
-                Some(match self.ttl {
-                    Some(ttl) => write.ttl(ttl),
-                    None => write,
-                })
-            }
-            Modification::Keep => None,
-            Modification::Delete => Some(namespace.delete(key.clone())),
+        let name = &self.name;
+        let next = |current: Option<&Object>| {
+            let write = match (self.function)(current) {
+                Modification::Set(value) => {
+                    check_not_counter(current, name)?;
+                    namespace.set_component(key.clone(), name.clone(), value)
+                }
+                Modification::SetCounter(to) => set_counter(namespace, key, name, current, to)?,
+                Modification::Keep => return Ok(None),
+                Modification::Delete => return Ok(Some(namespace.delete(key.clone()))),
+            };
+            Ok(Some(match self.ttl {
+                Some(ttl) => write.ttl(ttl),
+                None => write,
+            }))
         };
         namespace.read_modify_write(key, next).await
+    }
+}
+
+/// Returns the additions that take the counter to this value. The difference can exceed 64 bits.
+fn set_counter(
+    namespace: &Namespace,
+    key: &Bytes,
+    name: &Bytes,
+    current: Option<&Object>,
+    to: i64,
+) -> Result<Write, Error> {
+    if current.is_some_and(|it| it.data(name).is_some()) {
+        let why = "the value is bytes; delete it before you set a counter";
+        return Err(Error::Invalid(Failure::field("value", why)));
+    }
+    let mut counter = current.and_then(|it| it.counter(name)).unwrap_or(0);
+    let mut write = namespace.transaction();
+    loop {
+        let delta = to.saturating_sub(counter);
+        write = write.add(key.clone(), name.clone(), delta);
+        counter += delta;
+        if counter == to {
+            return Ok(write);
+        }
     }
 }
 

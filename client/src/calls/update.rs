@@ -5,7 +5,7 @@ use crate::error::{AttemptError, Error};
 use crate::namespace::Namespace;
 use crate::object::{FailedOp, Object, Outcome, Written};
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use understudy_proto::LogPosition;
 use understudy_proto::failure::{Failure, Reason};
 
@@ -42,7 +42,7 @@ impl Namespace {
     /// returned `None`.
     ///
     /// Like every put, the write removes the object's time to live and its other components. [`Namespace::modify`] keeps
-    /// them, and means the same in all libraries.
+    /// them, and means the same in all libraries. Replacing a counter is refused.
     ///
     /// The loop takes no idempotency key, because each of its rounds is a different request.
     pub async fn update(
@@ -52,23 +52,30 @@ impl Namespace {
     ) -> Result<Option<Written>, Error> {
         let key = key.into();
         let next = |current: Option<&Object>| {
-            let value = next(current.and_then(Object::value))?;
-            Some(self.put(key.clone(), value))
+            let Some(value) = next(current.and_then(Object::value)) else {
+                return Ok(None);
+            };
+            check_not_counter(current, b"")?;
+            Ok(Some(self.put(key.clone(), value)))
         };
         self.read_modify_write(&key, next).await
     }
 
     /// Reads an object, and sends the write that `next` builds from it unless the object has changed meanwhile. Retries
-    /// until the client's `deadline` setting.
+    /// until the client's `deadline` setting. The calls of one client take turns, because all but one would fail.
     pub(super) async fn read_modify_write(
         &self,
         key: &Bytes,
-        mut next: impl FnMut(Option<&Object>) -> Option<Write>,
+        mut next: impl FnMut(Option<&Object>) -> Result<Option<Write>, Error>,
     ) -> Result<Option<Written>, Error> {
         let deadline = self.shared().deadline(None);
+        let turn = self.cache().modifiers.enter(key, LogPosition::ZERO);
+        if timeout_at(deadline, turn.wait()).await.is_err() {
+            return Err(contended());
+        }
         for round in 0.. {
             let current = self.get(key.clone()).send().await?;
-            let Some(write) = next(current.as_ref()) else {
+            let Some(write) = next(current.as_ref())? else {
                 return Ok(None);
             };
             let write = match current {
@@ -89,7 +96,20 @@ impl Namespace {
             }
             sleep(pause).await;
         }
-        let why = "other clients kept changing the object".to_string();
-        Err(Error::Unavailable(AttemptError::NotSent(why)))
+        Err(contended())
+    }
+}
+
+pub(super) fn contended() -> Error {
+    let why = "other clients kept changing the object".to_string();
+    Error::Unavailable(AttemptError::NotSent(why))
+}
+
+/// Fails if bytes would replace a counter, which additions and bounds would then refuse.
+pub(super) fn check_not_counter(object: Option<&Object>, name: &[u8]) -> Result<(), Error> {
+    let why = "the value is a counter; use `modify` with `Modification::SetCounter`, or `put` to replace it with bytes";
+    match object.and_then(|it| it.counter(name)) {
+        Some(_) => Err(Error::Invalid(Failure::field("value", why))),
+        None => Ok(()),
     }
 }

@@ -6,6 +6,8 @@
 mod request;
 mod send;
 
+pub(super) use send::unknown_if_in_conflict;
+
 use super::conflicts::{Conflict, ConflictId};
 use crate::check;
 use crate::error::Error;
@@ -447,7 +449,8 @@ impl Write {
     /// from any process, gets the first response for the namespace's `dedup_age_ms` (24 hours by default). After that
     /// the key runs again. Other content under the key is refused, but only within one shard.
     ///
-    /// A failed condition is a first response too, so a read-modify-write loop cannot run under one key.
+    /// A failed condition is a first response too, so a read-modify-write loop cannot run under one key. Use
+    /// [`Namespace::transact`] for that.
     ///
     /// Another process may have run the write. An error therefore has the class `Unknown`, unless it would apply to
     /// every attempt.
@@ -469,6 +472,10 @@ impl Write {
     pub fn traceparent(mut self, context: impl Into<String>) -> Write {
         self.trace = Some(context.into().into());
         self
+    }
+
+    pub(super) fn into_ops(self) -> Vec<v1::Op> {
+        self.ops
     }
 
     pub(super) fn for_lock(mut self) -> Write {

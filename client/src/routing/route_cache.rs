@@ -5,6 +5,7 @@
 //! Concurrent refreshes share one call to the managers.
 
 use super::any_server::{self, Call, Idempotent};
+use crate::calls::turns::Turns;
 use crate::error::{AttemptError, Error};
 use crate::route::{Redirect, Route};
 use crate::shared::Shared;
@@ -85,6 +86,9 @@ pub(crate) struct RouteCache {
     watcher: Mutex<Option<Watcher>>,
     /// Whether the namespace was deleted. The watch has then ended, and the next use checks whether it was recreated.
     deleted: AtomicBool,
+    /// The calls of this client that wait for a lock, and those that read and then write one object.
+    pub lock_waiters: Arc<Turns>,
+    pub modifiers: Arc<Turns>,
 }
 
 /// Aborts the background task when the cache is dropped.
@@ -108,6 +112,8 @@ impl RouteCache {
             setting_checked_at: tokio::sync::Mutex::new(Instant::now()),
             watcher: Mutex::default(),
             deleted: AtomicBool::new(false),
+            lock_waiters: Arc::default(),
+            modifiers: Arc::default(),
         }
     }
 

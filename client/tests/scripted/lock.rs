@@ -3,8 +3,9 @@
 use crate::scripted::fake::{self, Fake, Reply, StreamEnd, shop};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
+use understudy_client::object::{Value, wire_value};
 use understudy_client::proto::failure::{Failure, Reason};
-use understudy_client::v1::{self, stream_answer, watch_response};
+use understudy_client::v1::{self, stream_answer, stream_item, watch_response};
 use understudy_client::{Class, Settings};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,16 +34,37 @@ fn applied(version: u64) -> stream_answer::Kind {
     response(version, v1::outcome::Status::Applied)
 }
 
-/// Makes the first `count` acquisitions find another holder.
+/// Makes the first `count` acquisitions find another holder, as a cluster whose feature level is too low for a queue.
 fn taken(server: &Fake, count: u64) {
     let mut version = 0;
     server.end_streams_with(StreamEnd::Silence);
-    server.on_execute(move |_| {
-        version += 1;
-        Reply::Response(match version <= count {
-            true => response(version, v1::outcome::Status::ConditionFailed),
-            false => applied(version),
-        })
+    server.script(move |item| match item {
+        stream_item::Kind::Read(_) => {
+            let object = v1::Object {
+                components: vec![v1::Component {
+                    value: Some(wire_value(Value::Data("owner".into()))),
+                    ..Default::default()
+                }],
+                ..Default::default()
+            };
+            let object = Some(object).filter(|_| version <= count);
+            version += u64::from(version == count);
+            Reply::Response(stream_answer::Kind::Read(v1::ReadResponse {
+                objects: vec![v1::ObjectOrAbsent { object }],
+                token: Some(v1::Pair { epoch: 1, version }),
+                ..Default::default()
+            }))
+        }
+        stream_item::Kind::Execute(request) if request.preconditions.len() > 1 => {
+            Reply::Fail(Failure::no(Reason::NotAllowed, "scripted"))
+        }
+        stream_item::Kind::Execute(_) => {
+            version += 1;
+            Reply::Response(match version <= count {
+                true => response(version, v1::outcome::Status::ConditionFailed),
+                false => applied(version),
+            })
+        }
     });
 }
 
@@ -101,7 +123,7 @@ async fn giving_up_after_an_unknown_acquisition_releases_it() {
     let error = shop.lock("k").timeout(Duration::ZERO).await.unwrap_err();
     assert_eq!(error.class(), Class::Unavailable);
     let is_release =
-        |it: &v1::ExecuteRequest| matches!(it.ops[0].kind, Some(v1::op::Kind::Delete(_)));
+        |it: &v1::ExecuteRequest| matches!(it.ops[0].kind, Some(v1::op::Kind::RemoveComponent(_)));
     let released = async {
         while !server.seen(|it| it.executes.iter().any(is_release)) {
             sleep(Duration::from_millis(10)).await;

@@ -12,6 +12,9 @@ use tokio::runtime::Handle;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{LogPosition, RequestId};
 
+/// The time in which the first waiter has to take a released lock. Then the queue expires, so a dead waiter blocks no other.
+const HAND_OVER_TIME: Duration = Duration::from_secs(1);
+
 /// One owner's claim to a lock. Dropping it releases the lock in the background, if the owner may have it.
 #[derive(Debug)]
 pub(super) struct Claim {
@@ -21,6 +24,8 @@ pub(super) struct Claim {
     pub ttl: Duration,
     /// The id of an acquisition with an unknown outcome, and the time at which it was first sent.
     unknown: Option<(RequestId, Moment)>,
+    /// The waiter's component that the last acquisition removes.
+    waiter: Option<Bytes>,
     may_be_stored: AtomicBool,
 }
 
@@ -42,6 +47,7 @@ impl Claim {
             owner: format!("{:032x}", rand::random::<u128>()).into(),
             ttl,
             unknown: None,
+            waiter: None,
             may_be_stored: AtomicBool::new(false),
         }
     }
@@ -52,10 +58,26 @@ impl Claim {
         (self.ttl / 10 * 9).saturating_sub(sent.elapsed())
     }
 
-    /// Tries to acquire the lock. After `OutcomeUnknown`, the next call retries under the same request id.
-    pub async fn acquire(&mut self, deadline: Duration) -> Result<Response, Error> {
-        let write = self.namespace.put(self.key.clone(), self.owner.clone());
-        let write = write.ttl(self.ttl).if_absent(self.key.clone());
+    /// Tries to acquire a free lock, or one whose queue begins with the component `waiter`. After `OutcomeUnknown`, the next
+    /// call retries the same write under the same request id.
+    pub async fn acquire(
+        &mut self,
+        waiter: Option<Bytes>,
+        deadline: Duration,
+    ) -> Result<Response, Error> {
+        if self.unknown.is_none() {
+            self.waiter = waiter;
+        }
+        let (key, owner) = (|| self.key.clone(), self.owner.clone());
+        let write = match self.waiter.clone() {
+            None => self.namespace.put(key(), owner).if_absent(key()),
+            // The bound holds only for an absent plain value, because an owner is no counter.
+            Some(name) => (self.namespace.set_component(key(), "", owner))
+                .remove_component(key(), name)
+                .if_present(key())
+                .if_at_most(key(), 0),
+        };
+        let write = write.ttl(self.ttl);
         let (write, sent) = match self.unknown {
             Some((id, sent)) => (write.request_id(id), sent),
             None => (write, Moment::now()),
@@ -125,13 +147,14 @@ impl Claim {
         if !self.may_be_stored.load(SeqCst) {
             return Ok(false);
         }
-        let written = send_once(&self.namespace, self.deletion()).await?;
+        let written = send_once(&self.namespace, self.release_write()).await?;
         self.may_be_stored.store(false, SeqCst);
         Ok(written.applied())
     }
 
-    fn deletion(&self) -> Write {
-        self.if_owner().delete(self.key.clone())
+    fn release_write(&self) -> Write {
+        let write = self.if_owner().remove_component(self.key.clone(), "");
+        write.ttl(HAND_OVER_TIME)
     }
 
     fn if_owner(&self) -> Write {
@@ -148,14 +171,14 @@ impl Drop for Claim {
         if self.may_be_stored.load(SeqCst)
             && let Ok(runtime) = Handle::try_current()
         {
-            let (namespace, deletion) = (self.namespace.clone(), self.deletion());
-            runtime.spawn(async move { send_once(&namespace, deletion).await });
+            let (namespace, release_write) = (self.namespace.clone(), self.release_write());
+            runtime.spawn(async move { send_once(&namespace, release_write).await });
         }
     }
 }
 
 /// Sends a write that is not retried after this call, so its request id is not left open.
-async fn send_once(namespace: &Namespace, write: Write) -> Result<Written, Error> {
+pub(super) async fn send_once(namespace: &Namespace, write: Write) -> Result<Written, Error> {
     let result = write.await;
     if let Some(id) = result.as_ref().err().and_then(Error::request_id) {
         namespace.session().forget(id);

@@ -154,7 +154,9 @@ impl IntoFuture for Write {
 
 /// A caller that does not choose its request ids would repeat a write that is not applied under a new id. The operator may
 /// still apply the first one.
-fn unknown_if_in_conflict(detailed: DetailedWritten) -> Result<DetailedWritten, Error> {
+pub(in crate::calls) fn unknown_if_in_conflict(
+    detailed: DetailedWritten,
+) -> Result<DetailedWritten, Error> {
     let written = &detailed.written;
     if !written.conflict {
         return Ok(detailed);

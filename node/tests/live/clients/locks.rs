@@ -31,7 +31,7 @@ async fn a_waiter_sends_nothing_until_the_lock_is_released_dropped_or_expired() 
         shop.lock("k2").await.unwrap().release().await.unwrap();
     });
     assert!(second.unwrap().is_none() && first.is_held());
-    assert_eq!(session.next_sequence(), 2);
+    assert_eq!(session.next_sequence(), 4, "it tries, joins and leaves");
 
     let (second, was_held) =
         tokio::join!(waiter.lock("k").ttl(HOUR).timeout(TIMEOUT), first.release());
@@ -74,6 +74,17 @@ async fn holders_exclude_each_other_and_tokens_rise_through_a_failover() {
     let workers = futures::future::join_all((0..3).map(work));
     timeout(TIMEOUT, workers).await.unwrap();
     assert!(tokens.lock().unwrap().is_sorted_by(|a, b| a < b));
+}
+
+#[tokio::test]
+#[ignore = "starts real processes; `make live` runs it"]
+async fn a_waiter_leaves_an_object_that_is_no_lock_as_it_was() {
+    let shop = cluster().await.namespace().await.unwrap();
+    shop.set_component("k", "zip", "1").await.unwrap();
+    let lock = shop.lock("k").timeout(Duration::from_secs(1)).await;
+    assert!(lock.unwrap().is_none());
+    let found = shop.get("k").with_expiry().await.unwrap().unwrap();
+    assert_eq!((found.object.components.len(), found.expiry), (1, None));
 }
 
 #[tokio::test]

@@ -21,7 +21,13 @@ async fn modify_changes_only_the_chosen_part_and_loses_no_concurrent_change() {
         Modification::Set([&old[..], b"x"].concat().into())
     };
     let all = (0..5).map(|_| shop.modify("k", append).send());
+    let before = shop.session().next_sequence();
     futures::future::try_join_all(all).await.unwrap();
+    assert_eq!(
+        shop.session().next_sequence(),
+        before + 5,
+        "they take turns"
+    );
     let found = read().await;
     assert_eq!(found.object.value().unwrap(), "xxxxx");
     assert_eq!(found.object.data("name").unwrap(), "ada");
@@ -39,6 +45,15 @@ async fn modify_changes_only_the_chosen_part_and_loses_no_concurrent_change() {
     let delete = shop.modify("k", |_| Modification::Delete);
     delete.component("name").await.unwrap();
     assert_eq!(shop.get("k").await, Ok(None));
+
+    for counter in [i64::MIN, i64::MAX, i64::MIN, 0] {
+        let set = shop.modify("n", |_| Modification::SetCounter(counter));
+        set.await.unwrap();
+        let found = shop.get("n").await.unwrap().unwrap();
+        assert_eq!(found.counter(""), Some(counter));
+    }
+    let replaced = shop.update("n", |_| Some("text".into())).await;
+    assert_eq!(replaced.unwrap_err().class(), Class::Invalid);
 
     // An object has at most 1,024 components.
     for names in [0..512, 512..1_024] {
