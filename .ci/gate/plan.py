@@ -39,7 +39,7 @@ GATE = [
     # After a change, these parts start before the three above, while the tests compile.
     Part("python_library", Lane.TESTS, "build_program"),
     Part("typescript_library", Lane.TESTS, "build_program"),
-    Part("conformance", Lane.TESTS, "build_program"),
+    Part("conformance", Lane.TESTS, "build_tools"),
     Part("count_cluster", Lane.TESTS, "build_program"),
     Part("demo_run", Lane.TESTS, "build_program"),
     Part("request_paths", Lane.TESTS, "build_program"),

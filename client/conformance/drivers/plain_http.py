@@ -52,7 +52,9 @@ class Driver:
             # An error describes one attempt. Only a refusal of the content also covers all others.
             covers_all = response["reason"] in CONTENT_REFUSED and "attempt" not in response["metadata"]
             if covers_all and response["applied"] == "no":
-                return {"result": "not_applied", "reason": response["reason"], "message": response["message"]}
+                first_applied = {"yes": True, "no": False}.get(response["metadata"].get("first_applied"))
+                refusal = {"reason": response["reason"], "message": response["message"]}
+                return {"result": "not_applied", "first_applied": first_applied, **refusal}
             self._unknown[command["id"]] = command
             return {"result": "unknown", "reason": response["reason"]}
         if response["conflict"]:

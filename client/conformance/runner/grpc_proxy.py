@@ -96,6 +96,8 @@ class GrpcProxy(grpc.GenericRpcHandler):
             scan = objects_pb2.ScanRequest.FromString(request)
             scan.limit = min(scan.limit or self._script.page_objects, self._script.page_objects)
             request = scan.SerializeToString()
+        if method == f"{OBJECTS}Read":
+            await self._script.on_read(objects_pb2.ReadRequest.FromString(request).keys)
         self._admit()
         call = self._start(method, request, context)
         self._relayed.add(call)
@@ -160,7 +162,8 @@ class GrpcProxy(grpc.GenericRpcHandler):
         relaying_headers = asyncio.create_task(_relay_headers(call, context))
 
         async def handle(item: objects_pb2.StreamItem) -> None:
-            attempt = _attempt_of(item.execute) if item.HasField("execute") else None
+            attempt = _attempt_of(item.execute, is_on_stream=True) if item.HasField("execute") else None
+            await self._script.on_read(item.read.keys)
 
             async def send() -> objects_pb2.StreamAnswer:
                 if attempt is not None:
@@ -259,7 +262,7 @@ class GrpcProxy(grpc.GenericRpcHandler):
         return route.SerializeToString()
 
 
-def _attempt_of(request: objects_pb2.ExecuteRequest) -> Attempt:
+def _attempt_of(request: objects_pb2.ExecuteRequest, is_on_stream: bool = False) -> Attempt:
     content = objects_pb2.ExecuteRequest(
         namespace=request.namespace, ops=request.ops, preconditions=request.preconditions
     )
@@ -270,6 +273,8 @@ def _attempt_of(request: objects_pb2.ExecuteRequest) -> Attempt:
         content=content.SerializeToString(),
         answered_upto=request.answered_upto,
         may_be_forwarded=not request.refuse_forwarding,
+        site=request.site,
+        is_on_stream=is_on_stream,
     )
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -21,6 +21,8 @@ class Attempt:
     content: bytes
     answered_upto: int = 0
     may_be_forwarded: bool = True
+    site: str = ""
+    is_on_stream: bool = False
     has_response: bool = False
     """True once the cluster has responded, even if the client never gets the response."""
     is_refused: bool = False
@@ -86,6 +88,8 @@ class Script:
     """The gRPC methods, other than those for writes, whose next response the proxy drops."""
     requests: int = 0
     """The number of gRPC requests for objects and logs, including the items of streams."""
+    before_read: dict[bytes, Callable[[], Awaitable[object]]] = field(default_factory=dict)
+    """An action that the gRPC proxy runs once, before it passes on the next read of the key."""
     _delayed: set[asyncio.Task[object]] = field(default_factory=set)
 
     def plan(self, key: bytes, *steps: Step) -> None:
@@ -102,6 +106,11 @@ class Script:
         task = asyncio.create_task(_apply(step, attempt, send))
         self._delayed.add(task)
         return await asyncio.shield(task)
+
+    async def on_read(self, keys: Iterable[bytes]) -> None:
+        for key in keys:
+            if action := self.before_read.pop(key, None):
+                await action()
 
     async def close(self) -> None:
         for task in self._delayed:

@@ -32,7 +32,7 @@ class Group:
         self.rounds = rounds
         """The number of times that the check under faults repeats its faults."""
         self.resources = contextlib.AsyncExitStack()
-        self._binary = binary
+        self.binary = binary
         self._directory = directory
         directory.mkdir()
         self._running = size
@@ -40,7 +40,7 @@ class Group:
         self._action: Callable[[list[Any]], Awaitable[Any]] | None = None
 
     async def start_cluster(self, nodes: int, has_relays: bool = False) -> Cluster:
-        cluster = Cluster(self._binary, Path(tempfile.mkdtemp(prefix="", dir=self._directory)), nodes)
+        cluster = Cluster(self.binary, Path(tempfile.mkdtemp(prefix="", dir=self._directory)), nodes)
         self.resources.push_async_callback(cluster.close)
         await cluster.start(has_relays)
         return cluster

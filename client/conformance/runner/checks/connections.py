@@ -140,3 +140,12 @@ async def ignores_proxies(trial: Trial) -> None:
     await eventually("the calls finish", lambda: calls.done() or bool(connections))
     expect(not connections, "the client has connected to the proxy of the environment")
     await calls
+
+
+async def names_its_site(trial: Trial) -> None:
+    cluster = await trial.cluster()
+    driver = await trial.driver_at(await trial.proxies(cluster), variables={"SITE": "east"})
+    keys = [trial.new_key() for _ in range(10)]
+    await asyncio.gather(*(driver.apply(add(key)) for key in keys))
+    sites = {attempt.site for key in keys for attempt in trial.script.attempts[key]}
+    expect_equal("the sites of the writes", sites, {"east"})

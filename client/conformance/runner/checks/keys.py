@@ -34,6 +34,11 @@ async def shared(trial: Trial) -> None:
     ending = refused["result"], refused.get("reason")
     expect_equal("other content under the key", ending, ("not_applied", "REQUEST_ID_REUSED"))
     expect_equal("the counter", await cluster.store.counter(NAMESPACE, KEY), 5)
+    expect_equal("first_applied after an applied write", refused["first_applied"], True)
+    idempotency_key = new_idempotency_key()
+    await drivers[0].write(add(KEY, -9), if_at_least="9", idempotency_key=idempotency_key)
+    refused = await drivers[1].write(add(KEY, -1), idempotency_key=idempotency_key)
+    expect_equal("first_applied after a failed condition", refused["first_applied"], False)
 
 
 async def aged(trial: Trial) -> None:

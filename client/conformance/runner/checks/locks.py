@@ -1,4 +1,4 @@
-"""Check 19: a lock has one holder among all libraries, is renewed, and is waited for without polling."""
+"""Check 19: a lock has one holder among all libraries, is renewed, and has a queue without polling."""
 
 import asyncio
 import re
@@ -16,8 +16,13 @@ TURNS = 3
 HOLD_SECONDS = 0.02
 LONG_TTL_MS = 600_000
 SHORT_TTL_MS = 1500
-# A waiter tries to acquire the lock, and then opens a stream. It may also read something once.
+# A waiter that has joined the queue reads the object, and opens a stream. It may read one more thing.
 WAITER_REQUESTS_MAX = 3
+WAITERS_PER_DRIVER = 4
+# A waiter tries, joins, takes and releases.
+RECORDS_PER_WAITER = 4
+# On a busy machine a waiter can miss its second. The queue then expires, and its order is lost.
+ORDER_TRIES = 3
 
 
 async def held(trial: Trial) -> None:
@@ -79,12 +84,9 @@ async def _outlasts_ttl(trial: Trial, cluster: Cluster, holder: Driver, waiter: 
     key = trial.new_key()
     lock = _lock(holder, key, ttl_ms)
     first = await lock
-    requests = trial.script.requests
     waiting = _lock(waiter, key, LONG_TTL_MS)
-    await eventually(
-        "the waiter has tried", lambda: any(it.has_response for it in trial.script.attempts[key])
-    )
-    expiry_times = []
+    await _until_queued(cluster, key, 1, waiting)
+    requests, expiry_times = trial.script.requests, []
 
     async def is_renewed() -> bool:
         # Neither a renewal nor the removal of a longer key may wake the waiter.
@@ -105,6 +107,63 @@ async def _outlasts_ttl(trial: Trial, cluster: Cluster, holder: Driver, waiter: 
         expect(has_waited, "the waiter has acquired a lock that was held")
         expect(requests <= WAITER_REQUESTS_MAX, f"the waiter has sent {requests} requests")
     return was_held
+
+
+async def queued(trial: Trial) -> None:
+    """The waiters of all libraries share one queue."""
+    cluster = await trial.cluster("--mode=in_sync", "--min-in-sync=1")
+    drivers = await trial.collect(await trial.driver(cluster, direct=True))
+    await trial.together(lambda: _serves_in_order(cluster, drivers))
+
+    driver, doomed = await trial.driver(cluster, direct=True), await trial.driver(cluster, direct=True)
+    key = trial.new_key()
+    holder, _, alive = await _line_up(cluster, key, [driver, doomed, driver])
+    await doomed.close()
+    await _unlock(driver, holder)
+    await _expect_stored(cluster, key, await alive)
+
+    # An earlier version releases the lock by deleting the object with its queue.
+    key = trial.new_key()
+    _, *waiters = await _line_up(cluster, key, [driver] * 4)
+    await cluster.store.write(NAMESPACE, {"delete": {"key": key}})
+    await asyncio.gather(*(_use(driver, waiter) for waiter in waiters))
+    expect_equal("the object after the last release", await cluster.store.get(NAMESPACE, key), None)
+
+
+async def _serves_in_order(cluster: Cluster, drivers: list[Driver]) -> None:
+    line = drivers * WAITERS_PER_DRIVER
+    for number in range(ORDER_TRIES):
+        key = b"line-%d" % number
+        _, start = await cluster.store.put(NAMESPACE, b"mark")
+        locks = await _line_up(cluster, key, [drivers[0], *line])
+        tokens = await asyncio.gather(*map(_use, [drivers[0], *line], locks))
+        records = (await cluster.store.put(NAMESPACE, b"mark"))[1] - start - 1
+        if records <= 2 + RECORDS_PER_WAITER * len(line) and tokens == sorted(tokens):
+            return
+    raise Violation(f"{len(line)} waiters have written {records} records, and got the tokens {tokens}")
+
+
+async def _line_up(cluster: Cluster, key: bytes, drivers: list[Driver]) -> list[Call]:
+    """The first driver gets the lock, and the others join its queue in turn."""
+    locks = []
+    for waiters, driver in enumerate(drivers):
+        locks.append(_lock(driver, key, LONG_TTL_MS))
+        await (_until_queued(cluster, key, waiters, locks[-1]) if waiters else locks[0])
+    return locks
+
+
+async def _until_queued(cluster: Cluster, key: bytes, waiters: int, last: Call) -> None:
+    async def is_queued() -> bool:
+        found = await cluster.store.get(NAMESPACE, key)
+        return last.done() or (found is not None and len(found.components) == 1 + waiters)
+
+    await eventually("the waiter has joined the queue", is_queued)
+
+
+async def _use(driver: Driver, lock: Call) -> tuple[int, int]:
+    token = position_of((await lock)["token"])
+    expect(await _unlock(driver, lock), "the release reports a lost lock")
+    return token
 
 
 async def lost(trial: Trial) -> None:
@@ -156,7 +215,8 @@ async def _expect_stored(cluster: Cluster, key: bytes, lock: Json) -> None:
     owner = bytes.fromhex(lock["owner"])
     expect(re.fullmatch(rb"[0-9a-f]{32}", owner) is not None, f"the owner is {owner!r}")
     expect_equal("the value of the lock", found.components[0].value.data, owner)
-    expect_equal("the token", position_of(lock["token"]), (found.pair.epoch, found.pair.version))
+    written_at = found.components[0].pair
+    expect_equal("the token", position_of(lock["token"]), (written_at.epoch, written_at.version))
     expect(found.expires_at_ms > 0, "the lock has no time to live")
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 from ..cluster import Cluster
 from ..driver import Json, add
-from ..expect import expect, expect_equal
+from ..expect import eventually, expect, expect_equal
 from ..relay import Relay
 from ..script import DROP_RESPONSE, Failure, Step
 from ..trial import NAMESPACE, SHORT_ATTEMPT_MS, Trial
@@ -12,6 +12,7 @@ from ..trial import NAMESPACE, SHORT_ATTEMPT_MS, Trial
 # This is twice the number of outcomes that a shard keeps for one client.
 OTHER_WRITES = 20_000
 CONCURRENT_WRITES = 100
+WRITES_IN_FLIGHT = 20
 # Every client stops retrying after this error, so a call ends without waiting for its deadline.
 END_CALL = Step(failure=Failure("NO_MANAGER", "UNAVAILABLE", {"applied": "no", "lasting": "true"}))
 
@@ -67,6 +68,28 @@ async def retried_much_later(trial: Trial) -> None:
         expect(len(trial.script.attempts[key]) > earlier, "the retry has bypassed the proxy")
         await _expect_first_outcome(trial, cluster, key, response)
         expect_equal("duplicate", response["duplicate"], True)
+
+
+async def broken_stream(trial: Trial) -> None:
+    """The stream breaks while some of its writes have run, and others have not reached the cluster."""
+    cluster = await trial.cluster()
+    driver = await trial.driver(cluster)
+    breaks = asyncio.Event()
+    keys = [trial.new_key() for _ in range(WRITES_IN_FLIGHT)]
+    for index, key in enumerate(keys):
+        is_late = index % 2
+        held = Step(delay_request=breaks, drop_request=True)
+        trial.script.plan(key, held if is_late else Step(delay_response=breaks, drop_response=True))
+    calls = [driver.write(add(key)) for key in keys]
+    attempts = trial.script.attempts
+    await eventually("half of the writes have run", lambda: all(attempts[key] for key in keys))
+    await eventually("they have responses", lambda: all(attempts[key][0].has_response for key in keys[::2]))
+    streamed = sum(attempts[key][0].is_on_stream for key in keys)
+    expect(streamed > len(keys) // 2, f"only {streamed} of {len(keys)} concurrent writes use a stream")
+    breaks.set()
+    for index, (key, call) in enumerate(zip(keys, calls, strict=True)):
+        await _expect_first_outcome(trial, cluster, key, await call)
+        expect_equal(f"duplicate for {key!r}", (await call)["duplicate"], index % 2 == 0)
 
 
 async def _expect_first_outcome(trial: Trial, cluster: Cluster, key: bytes, response: Json) -> None:

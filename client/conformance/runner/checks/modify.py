@@ -48,6 +48,16 @@ async def same_everywhere(trial: Trial) -> None:
     await _modify(driver, key, "delete", name=b"name".hex())
     expect_equal("the object after delete", await stored(), None)
 
+    await _modify(driver, key, "double", ttl_ms=TTL_MS)
+    _, expires_at_ms = await stored() or ({}, 0)
+    await _modify(driver, key, "double")
+    expect_equal("a doubled counter", await stored(), ({b"": 2}, expires_at_ms))
+    await _modify(driver, key, "append", value=b"x".hex(), name=b"name".hex())
+    for action, name in (("append", b""), ("double", b"name")):
+        refused = await driver.call("modify", key=key.hex(), action=action, value="", name=name.hex())
+        expect_equal(f"{action} for the other kind of value", refused["result"], "not_applied")
+    expect_equal("the object after the refusals", await stored(), ({b"": 2, b"name": b"x"}, expires_at_ms))
+
     async def append() -> None:
         for _ in range(APPENDS_PER_WRITER):
             await _modify(driver, CONTESTED, "append", value=trial.prefix.hex())
