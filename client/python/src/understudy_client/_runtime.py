@@ -107,7 +107,8 @@ def _wait_for_shutdown() -> None:
     _may_shut_down = False
     # The pauses are counted, because a test framework may have stopped the clock.
     for _ in range(int(SHUTDOWN_WAIT_MAX * 1000)):
-        if _channels or not (_pollers() or _has_native_threads()):
+        # A listed thread may start another one and end before its name is read, so one scan proves nothing.
+        if _channels or not (_pollers() or _has_native_threads() or _has_native_threads()):
             return
         time.sleep(0.001)
 
