@@ -6,7 +6,15 @@ import hashlib
 import pytest
 from fake_node import error, lose_response
 
-from understudy_client import AsyncClient, Client, OperationFailed, OutcomeUnknown, Refused, Transacted
+from understudy_client import (
+    AsyncClient,
+    Client,
+    OperationFailed,
+    OutcomeUnknown,
+    Refused,
+    Transacted,
+    Unavailable,
+)
 from understudy_client._generated.objects_pb2 import ExecuteRequest, ReadRequest
 
 
@@ -163,3 +171,26 @@ def test_requests_name_the_site(node, connect):
     assert [request.site for request in node.requests] == ["east", "east"]
     with pytest.raises(ValueError, match="site"):
         connect(node.address, site="a\n")
+
+
+def test_a_function_that_loops_on_inconsistent_reads_runs_again(bank, key):
+    first, second, runs = f"{key}/a", f"{key}/b", []
+    bank.put(first, second)
+
+    def walk(handle):
+        runs.append(None)
+        link, links = handle.get(first), 0
+        while link is not None:
+            if len(runs) == 1 and links == 0:
+                bank.transaction().delete(first).put(second, first).commit()
+            link, links = handle.get(link.value), links + 1
+        return links
+
+    assert (bank.transact(walk).value, len(runs)) == (0, 2)
+
+
+def test_a_waiter_leaves_an_object_that_is_no_lock_as_it_was(bank, key):
+    bank.transaction().put(key, "1", name="zip").commit()
+    with pytest.raises(Unavailable):
+        bank.lock(key, timeout=1).acquire()
+    assert bank.get(key).ttl is None

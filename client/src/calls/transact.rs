@@ -159,8 +159,10 @@ where
 /// Commits or validates a run. `is_ok` is false if the function has returned an error.
 async fn conclude(run: Run, is_ok: bool, slots: Option<&mut Slots>) -> Result<Ending, Error> {
     match commit(&run, is_ok, slots).await {
-        // Inconsistent reads may have led to an invalid request.
-        Err(Error::Invalid(_)) if run.is_current().await == Ok(false) => Ok(Ending::Outdated),
+        // Inconsistent reads may have led to an invalid or forbidden request.
+        Err(Error::Invalid(_) | Error::Refused(_)) if run.is_current().await == Ok(false) => {
+            Ok(Ending::Outdated)
+        }
         ending => ending,
     }
 }

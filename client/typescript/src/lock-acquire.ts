@@ -203,7 +203,8 @@ class Acquisition {
     if (names.size === 0) return "try";
     const ahead = [...names].filter((name) => name < this.#name);
     this.#rank = ahead.length - Number(names.has(""));
-    if (names.has(this.#name)) return ahead.length === 0 ? "take" : undefined;
+    // An object with other components is no lock, and must not get a time to live.
+    if (names.has(this.#name)) return ahead.length === 0 && [...names].every((name) => name.startsWith("waiter/")) ? "take" : undefined;
     return this.#mayJoin && names.size < COMPONENTS_MAX ? "join" : undefined;
   }
 

@@ -100,6 +100,6 @@ export async function backOffOrGiveUp(call: Call, round: number): Promise<void> 
   if (!call.canRetry()) throw contended();
 }
 
-function contended(): NotApplied {
+export function contended(): NotApplied {
   return new NotApplied({ reason: "CONTENDED", message: "other writers kept changing the objects until the deadline" });
 }

@@ -5,6 +5,7 @@ import type { Content } from "./content.js";
 import { NotApplied } from "./errors.js";
 import { Outcome_FailedOp } from "./generated/understudy/v1/types_pb.js";
 import { type Bytes, type Integer, invalid, toKey, tooLarge } from "./input.js";
+import { contended } from "./modify.js";
 import { StoredObject, type Value } from "./object.js";
 import { comparePositions, START } from "./position.js";
 import type { Reader } from "./reads.js";
@@ -13,6 +14,7 @@ import { operationFailed } from "./written.js";
 
 /** A write has at most 1,000 conditions, and an idempotency key needs one of them. */
 const KEYS_MAX = 999;
+const GETS_PER_VALIDATION = 1024;
 
 /** The writes are those of `Transaction`. They are buffered until the function has returned. */
 export class TransactionHandle {
@@ -73,6 +75,7 @@ export class Run {
   readonly #seen = new Map<string, { readonly key: Buffer; readonly read: Promise<void>; object?: StoredObject | undefined }>();
   readonly #reads: Promise<void>[] = [];
   #firstRead: Buffer | undefined;
+  #gets = 0;
   #hasEnded = false;
 
   constructor(
@@ -98,6 +101,12 @@ export class Run {
   async read(keys: Buffer[]): Promise<(StoredObject | undefined)[]> {
     const { content } = this.buffer();
     const written = content.ops.length;
+    // Inconsistent reads can send a function into an endless loop that needs no request. Its ending is discarded after the same check.
+    if (++this.#gets % GETS_PER_VALIDATION === 0) {
+      await Promise.all(this.#reads);
+      this.call.checkCancelled();
+      if (!(await this.isConsistent()) || this.call.remainingMs() <= 0) throw contended();
+    }
     const missing = new Map(keys.map((key) => [idOf(key), key] as const).filter(([id]) => !this.#seen.has(id)));
     if (this.#seen.size + missing.size > KEYS_MAX) throw tooLarge("keys", KEYS_MAX, "elements in the reads of one transaction");
     if (written === 0) this.#firstRead ??= keys[0];

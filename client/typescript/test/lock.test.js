@@ -244,3 +244,11 @@ test("a release survives an outage and a closed client, which loses its locks at
   client.close();
   assert.deepEqual([lock.signal.aborted, lock.held, await lock.release()], [true, false, false]);
 });
+
+test("a waiter leaves an object that is no lock as it was", async (t) => {
+  const { namespace } = await testNamespace(t);
+  await namespace.transaction().set("k", "zip", "1").commit();
+  await assert.rejects(namespace.lock("k", { timeoutMs: 1000 }), NotApplied);
+  await eventually(async () => (await waitersOf(namespace)) === 1);
+  assert.equal((await namespace.get("k")).expiresAt, undefined);
+});

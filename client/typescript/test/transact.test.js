@@ -128,3 +128,18 @@ test("a write with other content learns whether the first one under its key was 
     assert.equal((await failure(namespace.add("k", 2, { idempotencyKey }), NotApplied, "REQUEST_ID_REUSED")).firstApplied, applied);
   }
 });
+
+test("a function that loops on inconsistent reads runs again", async (t) => {
+  const { namespace } = await testNamespace(t);
+  await namespace.put("a", "b");
+  let runs = 0;
+  const walk = async (tx) => {
+    let [links, isReversed] = [0, ++runs > 1];
+    for (let next = await tx.get("a"); next; next = await tx.get(next.value), links++) {
+      if (!isReversed) await namespace.transaction().delete("a").put("b", "a").commit();
+      isReversed = true;
+    }
+    return links;
+  };
+  assert.deepEqual([(await namespace.transact(walk, PATIENT)).value, runs], [0, 2]);
+});

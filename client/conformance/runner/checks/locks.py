@@ -69,6 +69,7 @@ async def _times_out(trial: Trial, cluster: Cluster, holder: Driver, waiter: Dri
         refused = await _lock(waiter, key, LONG_TTL_MS, timeout_ms=timeout_ms)
         expect_equal(f"the token after a timeout of {timeout_ms} ms", refused["token"], None)
     await _expect_stored(cluster, key, await lock)
+    await _until_queued(cluster, key, 0, asyncio.Future())
     expect(await _unlock(holder, lock), "the release reports a lost lock")
     expect_equal("the object of a released lock", await cluster.store.get(NAMESPACE, key), None)
 
@@ -152,12 +153,14 @@ async def _line_up(cluster: Cluster, key: bytes, drivers: list[Driver]) -> list[
     return locks
 
 
-async def _until_queued(cluster: Cluster, key: bytes, waiters: int, last: Call) -> None:
+async def _until_queued(cluster: Cluster, key: bytes, waiters: int, last: "asyncio.Future[Json]") -> None:
+    """Waits until the queue has this length, or the last waiter's call has ended."""
+
     async def is_queued() -> bool:
         found = await cluster.store.get(NAMESPACE, key)
         return last.done() or (found is not None and len(found.components) == 1 + waiters)
 
-    await eventually("the waiter has joined the queue", is_queued)
+    await eventually(f"the queue has {waiters} waiters", is_queued)
 
 
 async def _use(driver: Driver, lock: Call) -> tuple[int, int]:

@@ -69,7 +69,8 @@ class Waiter:
         self._ahead = sum(b"" < name < self.name for name in names)
         if self.name not in names:
             return Step.JOIN if self.may_join and len(names) < COMPONENTS_MAX else None
-        return Step.TAKE if min(names) == self.name else None
+        # An object with other components is no lock, and must not get a time to live.
+        return Step.TAKE if min(names) == self.name and max(names).startswith(b"waiter/") else None
 
     def _follow(self, after: Position, deadline: float, calls_deadline: float) -> Plan[Step | None]:
         scope, reconnects, step = self._scope, self._reconnects, None

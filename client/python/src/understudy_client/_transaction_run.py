@@ -1,22 +1,26 @@
 """One run of the function of `transact`: the objects that it has read, and its buffered writes."""
 
 import dataclasses
+import itertools
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
 from . import _reads
 from ._builder import Builder, Operations
+from ._clock import monotonic
 from ._core import Scope
 from ._cursor import START
 from ._effects import Plan
-from ._errors import OperationFailed, Refused, UnderstudyError
+from ._errors import OperationFailed, Refused, Unavailable, UnderstudyError
 from ._ttl import Ttl
+from ._updates import CONTENDED
 from ._values import Data, Object, object_or_none, to_bytes
 
 Self = TypeVar("Self", bound="Run")
 
 # Each key becomes a condition, and an idempotency key needs one more.
 KEYS_MAX = 999
+GETS_PER_VALIDATION = 1024
 
 
 class Run(Operations):
@@ -29,6 +33,7 @@ class Run(Operations):
         self._touched: dict[bytes, list[int]] = {}
         self._found: dict[bytes, Object | None] = {}
         self._read_calls = 0
+        self._cached_gets = itertools.count(1)
         # A failed read ends the run, even if the function catches the error.
         self._failure: UnderstudyError | None = None
 
@@ -57,6 +62,11 @@ class Run(Operations):
             self._read_calls += 1
             for key, found in zip(missing, objects, strict=True):
                 self._found.setdefault(key, found)
+        # Inconsistent reads can send a function into an endless loop that needs no request.
+        elif next(self._cached_gets) % GETS_PER_VALIDATION == 0 and (
+            not (yield from self._is_consistent()) or monotonic() >= self._deadline
+        ):
+            raise Unavailable(CONTENDED)
         return [self._with_own_writes(key) for key in encoded]
 
     def _is_consistent(self) -> Plan[bool]:

@@ -1,9 +1,10 @@
 //! The reads and the buffered writes of one run of a transaction's function.
 
 use super::operation_failed;
+use crate::calls::update::contended;
 use crate::calls::write::Write;
 use crate::check::op_key;
-use crate::error::{AttemptError, Error};
+use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::object::{Component, FailedOp, Object, Value};
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use understudy_proto::v1::{self, op};
 
 /// The anchor takes one of the commit's conditions.
 const KEYS_READ_MAX: usize = OPS_PER_REQUEST_MAX - 1;
+const GETS_PER_VALIDATION: usize = 1_024;
 
 /// The argument of the function of [`Namespace::transact`]. Its writes are those of [`Write`], and take effect at the commit.
 ///
@@ -34,6 +36,7 @@ pub(super) struct Run {
     /// The objects as they were first read.
     objects: BTreeMap<Bytes, Option<Object>>,
     read_calls: usize,
+    gets: usize,
     ops: Vec<v1::Op>,
     pub first_key: Option<Bytes>,
     /// The function may have ignored this error, but its result must not count.
@@ -47,6 +50,7 @@ impl Transaction {
             deadline,
             objects: BTreeMap::new(),
             read_calls: 0,
+            gets: 0,
             ops: Vec::new(),
             first_key: None,
             failed_read: None,
@@ -70,17 +74,19 @@ impl Transaction {
     ) -> Result<Vec<Option<Object>>, Error> {
         let keys = Vec::from_iter(keys.into_iter().map(Into::into));
         let (namespace, unread, left) = self.with(|run| run.begin_read(&keys))?;
-        let found = match unread.is_empty() {
-            // Inconsistent reads can send the function into a loop, which has to end without a request too.
-            _ if left.is_zero() => Err(Error::Unavailable(AttemptError::NotSent(
-                "the deadline has passed".into(),
-            ))),
-            true => Ok(Vec::new()),
-            false => namespace
+        let found = match (unread.is_empty(), self.with(Run::validation_if_due)) {
+            (false, _) => namespace
                 .read(unread.clone())
                 .deadline(left)
                 .await
                 .map(|it| it.objects),
+            (true, None) => Ok(Vec::new()),
+            (true, Some(validation)) => match validation.await {
+                Ok(true) if !left.is_zero() => Ok(Vec::new()),
+                // The function's result is discarded after the same check.
+                Ok(_) => return Err(contended()),
+                Err(error) => Err(error),
+            },
         };
         self.with(|run| {
             let found = found.inspect_err(|error| run.failed_read = Some(error.clone()))?;
@@ -173,18 +179,21 @@ impl Run {
     }
 
     /// Whether all objects were in the states that the function has seen at one moment.
-    pub async fn is_current(&self) -> Result<bool, Error> {
-        if self.read_calls < 2 || self.objects.is_empty() {
-            return Ok(true);
-        }
-        let read = self.namespace.read(self.objects.keys().cloned());
-        let found = read.deadline(self.time_left()).await?;
+    pub fn is_current(&self) -> impl Future<Output = Result<bool, Error>> + use<> {
         let position = |object: &Option<Object>| object.as_ref().map(|it| it.pair);
-        Ok(found
-            .objects
-            .iter()
-            .map(position)
-            .eq(self.objects.values().map(position)))
+        let seen = Vec::from_iter(self.objects.values().map(position));
+        let is_one_read = self.read_calls < 2 || seen.is_empty();
+        let read = self.namespace.read(self.objects.keys().cloned());
+        let read = read.deadline(self.time_left());
+        async move { Ok(is_one_read || read.await?.objects.iter().map(position).eq(seen)) }
+    }
+
+    /// Inconsistent reads can send a function into an endless loop that needs no request.
+    fn validation_if_due(&mut self) -> Option<impl Future<Output = Result<bool, Error>> + use<>> {
+        self.gets += 1;
+        self.gets
+            .is_multiple_of(GETS_PER_VALIDATION)
+            .then(|| self.is_current())
     }
 
     /// Returns the keys that have to be read from the server, and the time for that.

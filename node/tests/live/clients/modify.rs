@@ -1,8 +1,9 @@
-//! Tests `modify` of the Rust client.
+//! Tests `modify` and `transact` of the Rust client.
 
 use super::fixture::cluster;
+use bytes::Bytes;
 use std::time::Duration;
-use understudy_client::{Class, Modification, Object};
+use understudy_client::{Class, Error, Modification, Object};
 
 #[tokio::test]
 #[ignore = "starts real processes; `make live` runs it"]
@@ -66,4 +67,28 @@ async fn modify_changes_only_the_chosen_part_and_loses_no_concurrent_change() {
         shop.modify("k", append).await.unwrap_err().class(),
         Class::Invalid
     );
+}
+
+#[tokio::test]
+#[ignore = "starts real processes; `make live` runs it"]
+async fn a_function_that_loops_on_inconsistent_reads_runs_again() {
+    let shop = &cluster().await.namespace().await.unwrap();
+    shop.put("{list}a", "{list}b").await.unwrap();
+    let mut runs = 0;
+    let walk = shop.transact(|transaction| {
+        runs += 1;
+        let mut is_reversed = runs > 1;
+        async move {
+            let (mut key, mut links) = (Bytes::from("{list}a"), 0);
+            while let Some(next) = transaction.get(key).await? {
+                (key, links) = (next.value().unwrap().clone(), links + 1);
+                if !std::mem::replace(&mut is_reversed, true) {
+                    shop.delete("{list}a").put("{list}b", "{list}a").await?;
+                }
+            }
+            Ok::<_, Error>(links)
+        }
+    });
+    assert_eq!(walk.await.unwrap().value(), Some(0));
+    assert_eq!(runs, 2);
 }
