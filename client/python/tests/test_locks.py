@@ -211,7 +211,8 @@ def test_a_cancelled_acquisition_is_released(node):
 
     node.script.append(hang)
     asyncio.run(main())
-    put, delete = node.requests
+    put, repeated, delete = node.requests
+    assert (repeated.request_id, repeated.ops) == (put.request_id, put.ops)
     assert (delete.preconditions[0].component.value.data, delete.answered_upto) == (put.ops[0].put.value, 1)
 
 

@@ -91,6 +91,24 @@ def work():
 gevent.joinall([*readers, gevent.spawn(work), gevent.spawn(work)], raise_error=True)
 print(shop.get(key + "k").value)
 """
+GEVENT_FORKS = """
+from gevent import monkey
+monkey.patch_all()
+import gevent, os, sys, threading
+from understudy_client import Client
+
+endpoints, key = sys.argv[1:]
+shop = Client(endpoints, timeout=30).namespace("shop")
+for _ in range(3):
+    gevent.joinall([gevent.spawn(shop.add, key, 1) for _ in range(30)], raise_error=True)
+    if os.fork() == 0:
+        os._exit(0)
+    pollers = [thread for thread in threading.enumerate() if thread.name.endswith("(_run)")]
+    os.wait()
+    if not pollers:
+        print("clean")
+        break
+"""
 EVENTLET = """
 import warnings
 warnings.simplefilter("ignore")
@@ -128,3 +146,7 @@ def test_streams_and_locks_let_other_greenlets_run(cluster, key):
 
 def test_streams_and_locks_are_refused_under_eventlet(cluster, key):
     assert python(EVENTLET, ",".join(cluster.nodes), key).split() == ["1", "True", "True"]
+
+
+def test_no_greenlet_of_a_stream_crosses_a_fork(cluster, key):
+    assert python(GEVENT_FORKS, ",".join(cluster.nodes), key) == "clean\n"

@@ -194,3 +194,25 @@ def test_a_waiter_leaves_an_object_that_is_no_lock_as_it_was(bank, key):
     with pytest.raises(Unavailable):
         bank.lock(key, timeout=1).acquire()
     assert bank.get(key).ttl is None
+
+
+def test_concurrent_reads_may_add_keys_during_a_validation(cluster, bank, key):
+    async def main():
+        async def read(handle, number):
+            for _ in range(4):
+                await handle.get(key)
+            await handle.get(f"{key}/{number}")
+
+        async def function(handle):
+            await handle.get(key), await handle.get(f"{key}/first")
+            await asyncio.gather(*(read(handle, number) for number in range(400)))
+
+        async with AsyncClient(cluster.nodes, timeout=60) as client:
+            return await client.namespace("ledger").transact(function)
+
+    assert asyncio.run(main()) == Transacted(None, None)
+
+
+def test_a_function_can_raise_stop_iteration(bank):
+    with pytest.raises(StopIteration):
+        bank.transact(lambda handle: next(iter(())))

@@ -69,7 +69,12 @@ impl AcquireLock {
                 true => settings.deadline,
                 false => left().max(settings.attempt_timeout).min(settings.deadline),
             };
-            let result = match claim.acquire(first_in_queue.take(), deadline).await {
+            // If the caller gives up, the task still learns the outcome. The release could otherwise overtake the acquisition.
+            let name = first_in_queue.take();
+            let task = tokio::spawn(async move { (claim.acquire(name, deadline).await, claim) });
+            let response;
+            (response, claim) = task.await.expect("an acquisition does not panic");
+            let result = match response {
                 Ok(Response::Acquired { token, sent }) => {
                     if let Some(waiter) = &mut waiter {
                         waiter.on_acquired();

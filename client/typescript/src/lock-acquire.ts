@@ -10,7 +10,7 @@ import { NotApplied, OutcomeUnknown, UnderstudyError } from "./errors.js";
 import { isTemporary } from "./failure.js";
 import { type Bytes, checkOptions, inRange, toKey } from "./input.js";
 import type { Place } from "./lines.js";
-import { Claim, forget, Lock, mayPass, type Taken } from "./lock.js";
+import { Claim, Lock, mayPass, type Taken } from "./lock.js";
 import type { Position } from "./position.js";
 import { Reader, readLayout } from "./reads.js";
 import { Grown, IDLE_MS_MAX, isPositionLost, newCall, reconnecting } from "./reconnect.js";
@@ -95,7 +95,7 @@ class Acquisition {
     } finally {
       this.#place?.leave();
       this.#shared?.leave();
-      if (this.#mayBeQueued) void this.writer.cleanUp(new Transaction(this.writer, this.namespace, true).remove(this.key, this.#name).content);
+      if (this.#mayBeQueued) void this.writer.cleanUp(new Transaction(this.writer, this.namespace, true).remove(this.key, this.#name).content, cause);
     }
     if (cause instanceof NotApplied) throw cause;
     // The caller does not get the lock, so an unknown outcome is of no use to it.
@@ -150,8 +150,8 @@ class Acquisition {
       } catch (error) {
         if (!(error instanceof OutcomeUnknown)) throw error;
         if (!isTemporary(error.reason) || this.#remainingMs() <= 0) {
-          forget(error);
-          void claim.abandon();
+          forgetUnlessCancelled(error);
+          void claim.abandon(error);
           throw error;
         }
         await this.#pause();
@@ -168,7 +168,7 @@ class Acquisition {
       this.#mayBeQueued = true;
       await join.commit(this.#callOptions());
     } catch (error) {
-      forget(error);
+      forgetUnlessCancelled(error);
       if (!(error instanceof NotApplied)) throw error;
       this.#mayBeQueued = wasQueued;
       if (mayPass(error.reason) || error.reason === "CANCELLED") throw error;
@@ -238,6 +238,11 @@ class Acquisition {
     }
     return "wait";
   }
+}
+
+/** The cleanup repeats a cancelled write under its id. */
+function forgetUnlessCancelled(error: unknown): void {
+  if (error instanceof OutcomeUnknown && error.reason !== "CANCELLED") error.forget();
 }
 
 /** Waiting callers share connections, but not the client's own, on which their streams could hold up renewals. */

@@ -97,8 +97,8 @@ export class Claim {
   }
 
   /** Tries to release the lock, and never throws. If that fails, the lock expires. */
-  abandon(): Promise<void> {
-    return this.writer.cleanUp(this.#release().content);
+  abandon(cause?: unknown): Promise<void> {
+    return this.writer.cleanUp(this.#release().content, cause);
   }
 
   /** Without waiters, the object is absent afterwards. */

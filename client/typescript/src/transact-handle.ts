@@ -69,10 +69,18 @@ export class TransactionHandle {
   }
 }
 
+interface Seen {
+  readonly key: Buffer;
+  readonly read: Promise<void>;
+  object: StoredObject | undefined;
+}
+
 /** @internal */
 export class Run {
   /** The keys that were read, by their bytes as text. */
-  readonly #seen = new Map<string, { readonly key: Buffer; readonly read: Promise<void>; object?: StoredObject | undefined }>();
+  readonly #seen = new Map<string, Seen>();
+  /** The results of the reads that have succeeded, one list for each. */
+  readonly #loaded: Seen[][] = [];
   readonly #reads: Promise<void>[] = [];
   #firstRead: Buffer | undefined;
   #gets = 0;
@@ -103,7 +111,6 @@ export class Run {
     const written = content.ops.length;
     // Inconsistent reads can send a function into an endless loop that needs no request. Its ending is discarded after the same check.
     if (++this.#gets % GETS_PER_VALIDATION === 0) {
-      await Promise.all(this.#reads);
       this.call.checkCancelled();
       if (!(await this.isConsistent()) || this.call.remainingMs() <= 0) throw contended();
     }
@@ -113,6 +120,7 @@ export class Run {
     if (missing.size > 0) {
       const read: Promise<void> = this.reader.snapshot([...missing.values()], this.call).then(({ objects }) => {
         entries.forEach((entry, index) => (entry.object = objects[index]));
+        this.#loaded.push(entries);
       });
       const entries = Array.from(missing.values(), (key) => ({ key, read, object: undefined as StoredObject | undefined }));
       for (const entry of entries) this.#seen.set(idOf(entry.key), entry);
@@ -126,13 +134,26 @@ export class Run {
   /** Throws the error of a failed read, even if the function has caught it. */
   async end(): Promise<void> {
     this.#hasEnded = true;
+    await Promise.allSettled(this.#reads);
     await Promise.all(this.#reads);
   }
 
   /** Returns whether all reads show one moment. */
   async isConsistent(): Promise<boolean> {
-    if (this.#reads.length < 2) return true;
-    const seen = [...this.#seen.values()];
+    const seen = this.#loaded.flat();
+    try {
+      return this.#loaded.length < 2 || (await this.#areUnchanged(seen));
+    } catch (error) {
+      if (!(error instanceof NotApplied && error.reason === "TOO_LARGE")) throw error;
+    }
+    // An unchanged position holds since the first read. So the moment is that of the absent objects.
+    for (const group of [seen.filter(({ object }) => !object), ...seen.filter(({ object }) => object).map((each) => [each])]) {
+      if (group.length > 0 && !(await this.#areUnchanged(group))) return false;
+    }
+    return true;
+  }
+
+  async #areUnchanged(seen: Seen[]): Promise<boolean> {
     const { objects } = await this.reader.snapshot(seen.map(({ key }) => key), this.call);
     return seen.every(({ object }, index) => {
       const current = objects[index];

@@ -126,7 +126,12 @@ export class Transacting<T> {
     } catch (error) {
       ending = { thrown: fromFunction(error) };
     }
-    await run.end();
+    try {
+      await run.end();
+    } catch (error) {
+      if (!(error instanceof NotApplied && isRefusalOfKeys(error))) throw error;
+      ending = { thrown: error };
+    }
     const commits = "result" in ending && run.hasWritten;
     return commits || (await run.isConsistent()) ? { run, ending, commits } : undefined;
   }
@@ -143,6 +148,11 @@ export class Transacting<T> {
         if (chain) chain.slot++;
         return undefined;
       } catch (error) {
+        if (chain && error instanceof UnderstudyError && error.reason === "CROSS_SHARD" && !chain.isInOneShard) {
+          // After a growth or a restore, this outcome is unknown. But every shard has the old slots.
+          chain.isInOneShard = true;
+          continue;
+        }
         if (error instanceof OutcomeUnknown) this.#open = { finished, error: error as OutcomeUnknown<Written> };
         if (!(error instanceof NotApplied)) throw error;
         if (error.reason === "DISCARDED") {
@@ -151,8 +161,6 @@ export class Transacting<T> {
         } else if (chain && error.firstApplied !== undefined) {
           if (error.firstApplied) return { result: { duplicate: true, value: undefined, written: undefined } };
           chain.slot++;
-        } else if (chain && error.reason === "CROSS_SHARD" && !chain.isInOneShard) {
-          chain.isInOneShard = true;
         } else if (commits && isRefusalOfKeys(error) && !(await finished.run.isConsistent())) {
           return undefined;
         } else {
@@ -171,7 +179,7 @@ export class Transacting<T> {
   }
 }
 
-/** True if the server has refused a write for its keys or its size, and so has not checked whether the reads behind it are current. */
+/** True if the server has refused a request for its keys or its size, and so has not checked whether the reads behind it are current. */
 function isRefusalOfKeys({ reason, metadata }: NotApplied): boolean {
-  return metadata.operation === undefined && ["CROSS_SHARD", "TOO_LARGE", "PERMISSION_DENIED"].includes(reason);
+  return metadata.operation === undefined && ["CROSS_SHARD", "FIELD_INVALID", "TOO_LARGE", "PERMISSION_DENIED"].includes(reason);
 }

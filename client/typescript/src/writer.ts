@@ -33,6 +33,7 @@ export class Writer {
   readonly modifyLines = new Lines();
   readonly lockLines = new Lines();
   readonly #sessions = new Sessions();
+  readonly #unknownWrites = new WeakMap<object, Write<unknown>>();
   /** The writer for the cleanup after `close`, while it has writes in flight. */
   #afterClose: { readonly writer: Writer; readonly writes: Set<Promise<void>> } | undefined;
 
@@ -45,15 +46,19 @@ export class Writer {
     return this.#send({ content, id: { idempotencyKey }, finish }, call, "maybe-sent");
   }
 
-  /** Sends a write that removes a lock or a waiter, even if the client is closed. It never throws, because the lock also expires. */
-  async cleanUp(content: Content): Promise<void> {
+  /**
+   * Sends a write that removes a lock or a waiter, even if the client is closed. It never throws, because the lock also expires.
+   * The removal could overtake the write that has ended with the error `cancelled`, so that write gets its outcome first.
+   */
+  async cleanUp(content: Content, cancelled?: unknown): Promise<void> {
     const { transport, attemptTimeoutMs } = this.sender;
     const isClosed = () => transport.cancellation(undefined, "no") !== undefined;
-    if (!isClosed()) await this.#tryWrite(content, attemptTimeoutMs);
+    const earlier = cancelled instanceof OutcomeUnknown && cancelled.reason === "CANCELLED" ? this.#unknownWrites.get(cancelled) : undefined;
+    if (!isClosed()) await this.#tryWrite(content, earlier, attemptTimeoutMs);
     if (!isClosed()) return;
     this.#afterClose ??= { writer: new Writer({ ...this.sender, ...CLEANUP_LIMITS, transport: transport.detached(), routes: undefined }), writes: new Set() };
     const { writer, writes } = this.#afterClose;
-    const write = writer.#tryWrite(content, undefined);
+    const write = writer.#tryWrite(content, earlier, undefined);
     writes.add(write);
     await write;
     writes.delete(write);
@@ -66,10 +71,11 @@ export class Writer {
     await Promise.all([...(this.#afterClose?.writes ?? [])]);
   }
 
-  async #tryWrite(content: Content, timeoutMs: number | undefined): Promise<void> {
-    await this.write(content, new Call(this.sender, { timeoutMs }), undefined, () => undefined).catch((error: unknown) => {
-      if (error instanceof OutcomeUnknown) error.forget();
-    });
+  async #tryWrite(content: Content, earlier: Write<unknown> | undefined, timeoutMs: number | undefined): Promise<void> {
+    const [call, finish] = [new Call(this.sender, { timeoutMs }), () => undefined];
+    const forget = (error: unknown) => (error instanceof OutcomeUnknown ? error.forget() : undefined);
+    if (earlier) await this.#send({ content: earlier.content, id: earlier.id, finish }, call, "maybe-sent").catch(forget);
+    await this.write(content, call, undefined, finish).catch(forget);
   }
 
   #newId(): WriteId {
@@ -116,7 +122,9 @@ export class Writer {
       const call = retryCall(this.sender, options, (details) => this.#unknown(write, details));
       return this.#send(write, call, "maybe-sent");
     };
-    return new OutcomeUnknown(details, resend, () => release(write.id));
+    const error = new OutcomeUnknown(details, resend, () => release(write.id));
+    this.#unknownWrites.set(error, write);
+    return error;
   }
 }
 

@@ -252,3 +252,18 @@ test("a waiter leaves an object that is no lock as it was", async (t) => {
   await eventually(async () => (await waitersOf(namespace)) === 1);
   assert.equal((await namespace.get("k")).expiresAt, undefined);
 });
+
+test("an acquisition that is aborted or closed in flight gets its outcome before its release", async (t) => {
+  for (const ending of ["abort", "close"]) {
+    const { client, shop, requests } = await startFake(t, { execute: (_, n) => (n === 0 ? new Promise(() => undefined) : APPLIED) });
+    const stop = new AbortController();
+    const acquiring = failure(shop.lock("k", { signal: stop.signal }), NotApplied, "CANCELLED");
+    await eventually(() => requests.execute.length === 1);
+    if (ending === "abort") stop.abort();
+    else client.close();
+    await acquiring;
+    await eventually(() => requests.execute.length === 3);
+    assert.deepEqual(requests.execute.map(operationOf), ["put", "put", "removeComponent"]);
+    assert.deepEqual(requests.execute[1].requestId, requests.execute[0].requestId);
+  }
+});

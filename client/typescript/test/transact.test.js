@@ -143,3 +143,15 @@ test("a function that loops on inconsistent reads runs again", async (t) => {
   };
   assert.deepEqual([(await namespace.transact(walk, PATIENT)).value, runs], [0, 2]);
 });
+
+test("a read that is refused after inconsistent reads runs the function again", async (t) => {
+  const { namespace } = await testNamespace(t);
+  let runs = 0;
+  const read = async (tx) => {
+    const first = await tx.get("a");
+    if (++runs === 1) await namespace.transaction().put("a", "1").put("b", "1").commit();
+    const isMixed = Boolean(first) !== Boolean(await tx.get("b"));
+    return tx.get(isMixed ? Buffer.from([0xff, 0xff]) : "c");
+  };
+  assert.deepEqual([(await namespace.transact(read, PATIENT)).value, runs], [undefined, 2]);
+});

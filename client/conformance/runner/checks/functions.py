@@ -2,6 +2,7 @@
 
 import asyncio
 
+from ..cluster import Cluster
 from ..driver import Driver, Json, add, delete, put
 from ..expect import eventually, expect, expect_equal
 from ..script import DROP_RESPONSE, Step
@@ -63,10 +64,28 @@ async def consistent(trial: Trial) -> None:
     failed = await transact(driver, add(new), add(result))
     expect_equal("an addition to bytes", (failed["result"], failed["runs"]), ("not_applied", 1))
 
+    # One read across shards cannot return all these objects, so their validation needs several.
+    large = [trial.new_key_in(shard % SHARDS, SHARDS) for shard in range(5)]
+    for key in large:
+        await store.put(NAMESPACE, key, bytes(1_000_000))
+    response = await transact(driver, *map(get, [*large, trial.new_key()]))
+    expect_equal("the ending after large reads", (response["result"], response["runs"]), ("applied", 1))
+
     trial.script.plan(result, DROP_RESPONSE)
     response = await transact(driver, get(result), add(result))
     expect_equal("the ending after a lost response", (response["result"], response["runs"]), ("applied", 1))
     expect_equal("the effects after a lost response", await store.counter(NAMESPACE, result), 1)
+
+
+async def _grow(cluster: Cluster) -> None:
+    await cluster.command("namespace", "alter", NAMESPACE, f"--shards={2 * SHARDS}", "--separate-keys")
+
+    async def has_grown() -> bool:
+        shards = await cluster.command("cluster", "shards", f"--namespace={NAMESPACE}")
+        return len(shards["shards"]) == 2 * SHARDS
+
+    await eventually("the namespace has grown", has_grown)
+    await cluster.wait_until_healthy()
 
 
 async def once(across_shards: bool, trial: Trial) -> None:
@@ -97,6 +116,14 @@ async def once(across_shards: bool, trial: Trial) -> None:
 
     await trial.together(lambda: store.write(NAMESPACE, {"delete": {"key": balance}}))
     expect_equal("a retry whose function raises", (await pay())["result"], "duplicate")
+
+    if not across_shards:
+        # After a growth, the refusal of a transaction across shards says that the outcome is unknown.
+        await trial.together(lambda: _grow(cluster))
+        expect_equal("a retry after a growth", (await pay())["result"], "duplicate")
+        for _ in range(SHARDS):
+            response = await transact(driver, add(trial.new_key()), key=new_idempotency_key())
+            expect_equal("a new call after a growth", response["result"], "applied")
 
     # Only the nonce tells the second call from the library's own retry.
     counter, key = trial.new_key(), new_idempotency_key()

@@ -130,6 +130,11 @@ class BlockingDriver:
         except OutcomeUnknown as error:
             error._run = error._run or self.run
             raise
+        except RuntimeError as error:
+            # A generator has wrapped the StopIteration of an application's function.
+            if isinstance(error.__cause__, StopIteration):
+                raise error.__cause__ from None
+            raise
         raise AssertionError("the plan has emitted an item")
 
     def iterate(self, plan: Plan[T]) -> Generator[Any, None, T]:

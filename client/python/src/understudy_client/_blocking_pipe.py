@@ -15,6 +15,8 @@ from ._effects import EXECUTE_STREAM, Send
 from ._generated.objects_pb2 import StreamRequest
 from ._pipe import ACCEPT_SECONDS_MAX, IDLE_SECONDS, USE_UNARY, Pipe
 
+POLLER_WAIT_SECONDS = 0.1
+
 
 class Wave:
     """Callers that are woken together send their next requests together, so the writers wait for them."""
@@ -40,6 +42,8 @@ class BlockingPipe(Pipe["queue.SimpleQueue[Any]"]):
         self._wake_up: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._call: Any = None
         self._threads = [threading.Thread(target=self._read, name="understudy", daemon=True)]
+        # grpcio's thread for the call's events. It ends with the call, unless other calls share it.
+        self._pollers: list[threading.Thread] = []
         _background.pipes.get().add(self)
         try:
             self._threads[0].start()
@@ -75,6 +79,9 @@ class BlockingPipe(Pipe["queue.SimpleQueue[Any]"]):
         for thread in self._threads:
             if thread.is_alive():
                 thread.join(1)
+        for thread in self._pollers:
+            if thread.is_alive():
+                thread.join(POLLER_WAIT_SECONDS)
         _background.pipes.get().discard(self)
 
     def _cancel(self, error: Any = None) -> None:
@@ -92,7 +99,9 @@ class BlockingPipe(Pipe["queue.SimpleQueue[Any]"]):
     def _read(self) -> None:
         try:
             start = stub(self._connection.channel.stream_stream, EXECUTE_STREAM)
+            earlier = set(threading.enumerate())
             call = self._call = start(self._batches(), metadata=self._core.headers())
+            self._pollers = [it for it in {*threading.enumerate()} - earlier if it.name.endswith("(_run)")]
             if self.is_open and self._accept(call.initial_metadata()):
                 self._has_headers.set()
             for message in call if self.is_open else ():

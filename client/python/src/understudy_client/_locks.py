@@ -1,5 +1,6 @@
 """The plans of a lock. The lock is an object with a time to live, whose plain value names the owner."""
 
+import contextlib
 import copy
 import math
 import os
@@ -64,6 +65,8 @@ class Hold:
         self._line = "lock", scope.name, key
         self._is_in_sync = False
         self._is_acquired = False
+        # The acquisition or join that is on its way, or was interrupted.
+        self._open_write: Write | None = None
 
     def is_held(self) -> bool:
         if self._process != process_id():
@@ -151,7 +154,14 @@ class Hold:
 
     def _disown(self) -> Plan[bool | None]:
         """The result is False if the lock had another owner or none, and None without a response."""
-        if self._process != process_id() or not self._may_be_stored:
+        if self._process != process_id():
+            return False
+        if (write := self._open_write) is not None:
+            # A removal could overtake that write, unless it has an outcome first.
+            with contextlib.suppress(UnderstudyError):
+                yield from write.repetition().send(self._clean_up_deadline())
+            self._open_write = None
+        if not self._may_be_stored:
             return False
         removal = self._if_owned().delete(self._key, name="").expire(self._key, HAND_OVER_SECONDS)
         applied = yield from self._clean_up(removal)
@@ -159,12 +169,14 @@ class Hold:
         return applied
 
     def _clean_up(self, builder: Builder) -> Plan[bool | None]:
-        # The object expires by itself, so a longer attempt would gain little.
-        deadline = monotonic() + min(self._ttl, self._scope.core.settings.attempt_timeout)
         try:
-            return (yield from self._send(builder, deadline, is_urgent=True)).applied
+            return (yield from self._send(builder, self._clean_up_deadline(), is_urgent=True)).applied
         except UnderstudyError:
             return None
+
+    def _clean_up_deadline(self) -> float:
+        """The object expires by itself, so a longer attempt would gain little."""
+        return monotonic() + min(self._ttl, self._scope.core.settings.attempt_timeout)
 
     def _contend(self, deadline: float, calls_deadline: float) -> Plan[bool]:
         """Takes the next step towards the lock, and returns whether it is held."""
@@ -256,12 +268,14 @@ class Hold:
         """
         scope = self._scope
         write = Write(scope, builder, None, can_lose_response=False, is_urgent=is_urgent)
+        if not is_urgent:
+            self._open_write = write
         try:
             while True:
                 until = min(deadline, scope.deadline(), monotonic() + round_seconds)
                 try:
                     written = yield from write.send(until)
-                    self._is_in_sync = write.is_in_sync
+                    self._is_in_sync, self._open_write = write.is_in_sync, None
                     return written
                 except OutcomeUnknown as error:
                     is_hopeless = type(error) is not OutcomeUnknown or _is_final(error) or scope.core.closed
@@ -269,6 +283,10 @@ class Hold:
                         raise
                 # A call that ends before its time, such as one without managers, must not cause a busy loop.
                 yield _pause(min(until, deadline - RETRY_SECONDS_MIN))
+        except UnderstudyError as error:
+            if not (scope.core.closed and isinstance(error, OutcomeUnknown)):
+                self._open_write = None
+            raise
         finally:
             write.release_id()
 

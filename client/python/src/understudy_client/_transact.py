@@ -31,6 +31,8 @@ T = TypeVar("T")
 R = TypeVar("R", bound=Run)
 
 ANCHOR_PREFIX = bytes(16) + b"understudy/"
+# The refusals that inconsistent reads can cause.
+ABOUT_KEYS = {*ABOUT_REQUEST, "PERMISSION_DENIED"}
 
 
 @dataclass(frozen=True)
@@ -109,7 +111,7 @@ class _Call:
         finally:
             run._has_ended = True
         # Inconsistent reads may have led to an invalid request, so that error needs the same check as others.
-        if run._failure is not None and run._failure.reason not in ABOUT_REQUEST:
+        if run._failure is not None and run._failure.reason not in ABOUT_KEYS:
             raise run._failure
         return _Result(run, value, run._failure or error)
 
@@ -119,7 +121,7 @@ class _Call:
             try:
                 written = yield from self._send(result, deadline)
             except Refused as error:
-                if error.reason not in ABOUT_REQUEST:
+                if error.reason not in ABOUT_KEYS:
                     raise
                 result.error, result.write = error, None
             else:
@@ -148,13 +150,14 @@ class _Call:
                         metadata = {**error.metadata, "applied": "unknown"}
                         raise OutcomeUnknown(message, error.reason, metadata) from None
                     self._slot += 1
+                elif self._key is not None and error.reason == "CROSS_SHARD" and not self._has_moved_anchor:
+                    # After a growth or a restore, this outcome is unknown. But every shard has the old slots.
+                    self._anchor, self._has_moved_anchor = next(iter(result.run._touched)), True
                 elif isinstance(error, OutcomeUnknown):
                     raise
                 elif error.reason == "DISCARDED":
                     self._slot += 1
                     return None
-                elif self._key is not None and error.reason == "CROSS_SHARD" and not self._has_moved_anchor:
-                    self._anchor, self._has_moved_anchor = next(iter(result.run._touched)), True
                 else:
                     raise
             else:

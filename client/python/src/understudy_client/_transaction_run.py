@@ -49,32 +49,46 @@ class Run(Operations):
         encoded = _reads.encode_keys(keys)
         for key in encoded:
             self._touched.setdefault(key, [])
-        if missing := [key for key in dict.fromkeys(encoded) if key not in self._found]:
-            try:
-                self._check_count(missing)
-                objects = yield from self._read(missing)
-                self._check_running()
-                # Concurrent reads may have added keys.
-                self._check_count(missing)
-            except UnderstudyError as error:
-                self._failure = self._failure or error
-                raise
-            self._read_calls += 1
-            for key, found in zip(missing, objects, strict=True):
-                self._found.setdefault(key, found)
-        # Inconsistent reads can send a function into an endless loop that needs no request.
-        elif next(self._cached_gets) % GETS_PER_VALIDATION == 0 and (
-            not (yield from self._is_consistent()) or monotonic() >= self._deadline
-        ):
+        try:
+            if missing := [key for key in dict.fromkeys(encoded) if key not in self._found]:
+                yield from self._load(missing)
+            # Inconsistent reads can send a function into an endless loop that needs no request.
+            is_due = not missing and next(self._cached_gets) % GETS_PER_VALIDATION == 0
+            is_outdated = is_due and not (yield from self._is_consistent())
+        except UnderstudyError as error:
+            self._failure = self._failure or error
+            raise
+        if is_outdated or (is_due and monotonic() >= self._deadline):
             raise Unavailable(CONTENDED)
         return [self._with_own_writes(key) for key in encoded]
 
+    def _load(self, keys: list[bytes]) -> Plan[None]:
+        self._check_count(keys)
+        objects = yield from self._read(keys)
+        self._check_running()
+        # Concurrent reads may have added keys.
+        self._check_count(keys)
+        self._read_calls += 1
+        for key, found in zip(keys, objects, strict=True):
+            self._found.setdefault(key, found)
+
     def _is_consistent(self) -> Plan[bool]:
         """Whether all reads show one moment."""
-        if self._read_calls <= 1:
-            return True
-        current = yield from self._read(list(self._found))
-        pairs = zip(self._found.values(), current, strict=True)
+        keys = list(self._found)
+        try:
+            return self._read_calls <= 1 or (yield from self._are_unchanged(keys))
+        except Refused as error:
+            if error.reason != "TOO_LARGE":
+                raise
+        # An unchanged position holds since the first read. So the moment is that of the absent objects.
+        absent = [key for key in keys if self._found[key] is None]
+        for group in (absent, *([key] for key in keys if self._found[key] is not None)):
+            if group and not (yield from self._are_unchanged(group)):
+                return False
+        return True
+
+    def _are_unchanged(self, keys: list[bytes]) -> Plan[bool]:
+        pairs = zip(map(self._found.get, keys), (yield from self._read(keys)), strict=True)
         return all((old and old.position) == (new and new.position) for old, new in pairs)
 
     def _to_write(self) -> Builder:

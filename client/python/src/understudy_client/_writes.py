@@ -1,6 +1,7 @@
 """The plans of writes."""
 
 import contextlib
+import copy
 from typing import Any
 
 from ._builder import Builder
@@ -70,6 +71,12 @@ class Write(Request):
 
     def send(self, deadline: float) -> Plan[Written]:
         return _written((yield from self.response(deadline)), self._implied)
+
+    def repetition(self) -> "Write":
+        """Returns an urgent write with the same id and content, which may run beside this one."""
+        write = copy.copy(self)
+        write._message, write._attempts = copy.copy(self._message), Attempts(True, (), True)
+        return write
 
     def _call(self, deadline: float) -> Plan[Any]:
         scope, keys = self._scope, _keys(self._message)

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use understudy_proto::LogPosition;
-use understudy_proto::failure::Failure;
+use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::OPS_PER_REQUEST_MAX;
 use understudy_proto::v1::{self, op};
 
@@ -181,11 +181,36 @@ impl Run {
     /// Whether all objects were in the states that the function has seen at one moment.
     pub fn is_current(&self) -> impl Future<Output = Result<bool, Error>> + use<> {
         let position = |object: &Option<Object>| object.as_ref().map(|it| it.pair);
-        let seen = Vec::from_iter(self.objects.values().map(position));
-        let is_one_read = self.read_calls < 2 || seen.is_empty();
-        let read = self.namespace.read(self.objects.keys().cloned());
-        let read = read.deadline(self.time_left());
-        async move { Ok(is_one_read || read.await?.objects.iter().map(position).eq(seen)) }
+        let seen = self.objects.iter().filter(|_| self.read_calls > 1);
+        let seen = Vec::from_iter(seen.map(|(key, object)| (key.clone(), position(object))));
+        let (namespace, deadline) = (self.namespace.clone(), self.deadline);
+        let is_unchanged = move |seen: Vec<(Bytes, Option<LogPosition>)>| {
+            let (keys, positions): (Vec<_>, Vec<_>) = seen.into_iter().unzip();
+            let read = namespace
+                .read(keys)
+                .deadline(deadline.saturating_duration_since(Instant::now()));
+            async move {
+                Ok(positions.is_empty() || read.await?.objects.iter().map(position).eq(positions))
+            }
+        };
+        async move {
+            match is_unchanged(seen.clone()).await {
+                Err(Error::Invalid(failure)) if failure.reason == Reason::TooLarge => {}
+                result => return result,
+            }
+            // An unchanged position holds for the whole time since the first read. So the moment is that of the absent objects.
+            let (absent, present): (Vec<_>, Vec<_>) =
+                seen.into_iter().partition(|it| it.1.is_none());
+            for group in [absent]
+                .into_iter()
+                .chain(present.into_iter().map(|it| vec![it]))
+            {
+                if !is_unchanged(group).await? {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        }
     }
 
     /// Inconsistent reads can send a function into an endless loop that needs no request.
