@@ -219,7 +219,6 @@ def test_an_acquisition_that_arrives_after_close_is_released(node):
             node.called.wait()
         closed.set()
         assert "closed" in str(waiter.exception())
-    assert [request.ops[0].WhichOneof("kind") for request in node.requests] == [
-        "put",
-        *["remove_component"] * 2,
-    ]
+    kinds = [request.ops[0].WhichOneof("kind") for request in node.requests]
+    assert kinds == ["put", "put", "remove_component", "remove_component"]
+    assert node.requests[0].request_id == node.requests[1].request_id
