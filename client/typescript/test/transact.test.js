@@ -80,11 +80,12 @@ test("reads show the run's own writes, and the handle ends with its run", async 
 });
 
 test("a failed read ends the call, even if the function catches its error", async (t) => {
-  const { shop, requests } = await startFake(t, { read: () => refusal("PERMISSION_DENIED") });
+  const { shop, requests } = await startFake(t, { read: () => refusal("PERMISSION_DENIED"), execute: () => refusal("PERMISSION_DENIED") });
   const body = async (tx) => tx.put("k", (await tx.get("k").catch(() => undefined))?.value ?? "default");
   await failure(shop.transact(body), NotApplied, "PERMISSION_DENIED");
   await failure(shop.transact(body, { idempotencyKey: "key" }), OutcomeUnknown, "PERMISSION_DENIED");
-  assert.deepEqual(requests.execute, []);
+  // The only write is the probe for an earlier call with the key.
+  assert.deepEqual(requests.execute.map(({ ops }) => ops.map(({ kind }) => kind.case)), [["get"]]);
 });
 
 for (const transactions of [true, false]) {
