@@ -6,7 +6,7 @@ import re
 from ..cluster import Cluster
 from ..driver import Call, Driver, Json, position_of
 from ..expect import Violation, eventually, expect, expect_equal
-from ..script import DROP_RESPONSE, Step
+from ..script import DROP_RESPONSE, Script, Step
 from ..trial import NAMESPACE, Trial
 
 SHARDS = 4
@@ -113,8 +113,8 @@ async def _outlasts_ttl(trial: Trial, cluster: Cluster, holder: Driver, waiter: 
 async def queued(trial: Trial) -> None:
     """The waiters of all libraries share one queue."""
     cluster = await trial.cluster("--mode=in_sync", "--min-in-sync=1")
-    drivers = await trial.collect(await trial.driver(cluster, direct=True))
-    await trial.together(lambda: _serves_in_order(cluster, drivers))
+    drivers, scripts = await trial.collect(await trial.driver(cluster)), await trial.collect(trial.script)
+    await trial.together(lambda: _serves_in_order(cluster, drivers, scripts))
 
     driver, doomed = await trial.driver(cluster, direct=True), await trial.driver(cluster, direct=True)
     key = trial.new_key()
@@ -131,14 +131,13 @@ async def queued(trial: Trial) -> None:
     expect_equal("the object after the last release", await cluster.store.get(NAMESPACE, key), None)
 
 
-async def _serves_in_order(cluster: Cluster, drivers: list[Driver]) -> None:
+async def _serves_in_order(cluster: Cluster, drivers: list[Driver], scripts: list[Script]) -> None:
     line = drivers * WAITERS_PER_DRIVER
     for number in range(ORDER_TRIES):
         key = b"line-%d" % number
-        _, start = await cluster.store.put(NAMESPACE, b"mark")
         locks = await _line_up(cluster, key, [drivers[0], *line])
         tokens = await asyncio.gather(*map(_use, [drivers[0], *line], locks))
-        records = (await cluster.store.put(NAMESPACE, b"mark"))[1] - start - 1
+        records = len({attempt.id for script in scripts for attempt in script.attempts[key]})
         if records <= 2 + RECORDS_PER_WAITER * len(line) and tokens == sorted(tokens):
             return
     raise Violation(f"{len(line)} waiters have written {records} records, and got the tokens {tokens}")
