@@ -193,3 +193,33 @@ async fn an_acquisition_that_takes_two_thirds_of_the_time_to_live_is_renewed_fir
     let _lock = shop.lock("k").ttl(Duration::from_secs(1)).await.unwrap();
     assert!(server.seen(|it| it.executes.iter().any(is_renewal)));
 }
+
+#[tokio::test]
+async fn a_dropped_acquisition_gets_its_outcome_before_its_release() {
+    let server = Fake::start().await;
+    let shop = shop(&[&server], Settings::default()).await;
+    let mut is_first = true;
+    server.on_execute(move |_| match std::mem::take(&mut is_first) {
+        true => Reply::Silence,
+        false => Reply::Response(applied(1)),
+    });
+    let is_release =
+        |it: &v1::ExecuteRequest| matches!(it.ops[0].kind, Some(v1::op::Kind::RemoveComponent(_)));
+    let until = async |is_seen: &dyn Fn(&v1::ExecuteRequest) -> bool| {
+        while !server.seen(|it| it.executes.iter().any(is_seen)) {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = until(&|_| true) => {}
+        _ = shop.lock("k").ttl(10 * TIMEOUT).timeout(TIMEOUT) => panic!("no response was sent"),
+    }
+    timeout(TIMEOUT, until(&is_release)).await.unwrap();
+    let seen = server.seen(|it| it.executes.clone());
+    assert!(
+        !is_release(&seen[1]),
+        "the release overtook the acquisition"
+    );
+    assert_eq!(seen[1].request_id, seen[0].request_id);
+}
