@@ -88,7 +88,7 @@ impl Namespace {
     }
 }
 
-/// What has become of one run of the function.
+/// The outcome of one run of the function.
 enum Ending {
     /// The reads are consistent, and the writes are applied if there were any.
     Valid(Option<Box<Written>>),
