@@ -247,4 +247,6 @@ pub struct PrimaryState {
     pub lag: Option<Lag>,
     pub held_log: HeldLog,
     pub transactions: TransactionReport,
+    /// The number of readers that follow the log.
+    pub log_readers: usize,
 }

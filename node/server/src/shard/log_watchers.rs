@@ -38,6 +38,11 @@ impl LogWatchers {
         log.sender.subscribe()
     }
 
+    pub fn readers(&self, shard: ShardId) -> usize {
+        let log = self.logs.get(&shard);
+        log.map_or(0, |log| log.sender.receiver_count())
+    }
+
     /// Notes that the shard's log may have changed.
     pub fn on_step(&mut self, shard: ShardId) {
         if let Some(log) = self.logs.get_mut(&shard)

@@ -42,3 +42,4 @@ pub use scout_feeds::{may_touch, touched_keys};
 pub use scouts::{Scout, Waiter};
 pub use tail::Tail;
 pub use threads::Group;
+pub use usage::Traffic;

@@ -27,6 +27,22 @@ struct Stripe {
     /// The reads and updates of deleted namespaces.
     deleted_requests: u64,
     updates: FxHashMap<ShardId, UpdateTimes>,
+    traffic: FxHashMap<NamespaceId, [u64; Traffic::COUNT]>,
+}
+
+/// The kinds of traffic that are counted for a whole namespace. `TrafficUsage` in usage.proto defines them.
+#[derive(Clone, Copy, Debug)]
+pub enum Traffic {
+    Http,
+    Forwarded,
+    UpdateAcrossShards,
+    ReadAcrossShards,
+    FunctionCall,
+    WatchSecond,
+}
+
+impl Traffic {
+    const COUNT: usize = Traffic::WatchSecond as usize + 1;
 }
 
 /// The load by site name. At most [`WRITER_SITES_MAX`] sites are named, and all others share the empty name.
@@ -76,6 +92,17 @@ impl Usage {
             usage.writes += count;
             usage.written_bytes += bytes as u64;
         });
+    }
+
+    pub fn count_traffic(&self, namespace: NamespaceId, kind: Traffic) {
+        let mut stripe = self.stripes.own();
+        stripe.traffic.entry(namespace).or_default()[kind as usize] += 1;
+    }
+
+    pub fn traffic(&self, namespace: NamespaceId, kind: Traffic) -> u64 {
+        let of_stripe = |stripe: &Stripe| Some(stripe.traffic.get(&namespace)?[kind as usize]);
+        let stripes = self.stripes.all();
+        stripes.filter_map(|stripe| of_stripe(&stripe)).sum()
     }
 
     fn with_site(&self, namespace: NamespaceId, site: &str, add: impl FnOnce(&mut SiteUsage)) {
@@ -135,6 +162,7 @@ impl Usage {
                 exists
             });
             stripe.updates.retain(|shard, _| has_shard(*shard));
+            stripe.traffic.retain(|id, _| has_namespace(*id));
         }
         self.named
             .lock()

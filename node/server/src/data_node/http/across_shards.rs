@@ -19,6 +19,7 @@ pub(super) async fn read_many(
     Params(params): Params<ReadManyParams>,
     Body(body): Body<ReadManyBody>,
 ) -> JsonResponse {
+    services.objects.count_http(&namespace);
     let req = params.message(namespace, body)?;
     let keys = req.keys.clone();
     let found = services.objects.read_many(caller.request(req)).await?;

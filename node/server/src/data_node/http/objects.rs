@@ -123,6 +123,7 @@ impl Services {
         if !is_ordinary && let Some(refusal) = refusal(&request, &admitted) {
             return Box::pin(std::future::ready(forbid_caching(refusal)));
         }
+        self.objects.count_http(&call.namespace);
         let context = CallContext::new(admitted.principal, request.headers());
         let conditions = match is_ordinary {
             true => Ok(Conditions::default()),

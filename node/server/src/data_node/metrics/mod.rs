@@ -17,6 +17,7 @@ mod transactions;
 
 use super::node::Node;
 use crate::request_stats::{Operation, RequestKind, RequestStats, Timer};
+use crate::shard::Traffic;
 use census::{Census, Subject};
 use history::History;
 use lag::{HeldLogs, Lags};
@@ -26,6 +27,8 @@ use std::sync::Arc;
 use thread_load::ThreadLoads;
 use tokio::task::JoinSet;
 use transactions::TransactionSample;
+use understudy_proto::NamespaceId;
+use understudy_proto::v1::OperationUsage;
 use understudy_runtime::admin::Admin;
 
 pub struct Metrics {
@@ -81,6 +84,26 @@ impl Node {
             namespace,
             operation,
         })
+    }
+
+    /// Counts a request in the usage statistics, unless the namespace is unknown.
+    pub(super) fn count_traffic(&self, namespace: &str, kind: Traffic) {
+        let namespace = self.directory.read().namespace_id(namespace);
+        if let Some(namespace) = namespace {
+            self.counts.usage.count_traffic(namespace, kind);
+        }
+    }
+
+    /// Returns the totals of the requests that clients sent to this node for a namespace.
+    pub(super) fn operation_usage(&self, namespace: NamespaceId) -> Vec<OperationUsage> {
+        let totals = self.request_totals();
+        let own = totals.iter().filter(|(id, ..)| *id == Some(namespace));
+        own.map(|(_, operation, total)| OperationUsage {
+            operation: operation.label().to_string(),
+            requests: total.latencies.count(),
+            total_us: total.latencies.sum_us,
+        })
+        .collect()
     }
 
     /// Brings the totals of requests up to date, and returns them.

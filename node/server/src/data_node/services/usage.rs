@@ -2,6 +2,7 @@
 //! round-trip times to other nodes, the sizes of namespaces, and the node's recent load.
 
 use crate::data_node::node::{Node, store_failure};
+use crate::shard::Traffic;
 use bytes::Bytes;
 use futures::future::join_all;
 use std::sync::Arc;
@@ -16,9 +17,10 @@ use understudy_proto::v1::usage_server::Usage;
 use understudy_proto::v1::{
     ControlRequest, GetLoadHistoryRequest, GetLoadHistoryResponse, GetSizesRequest,
     GetSizesResponse, GetUsageRequest, GetUsageResponse, NamespaceSize, RoundTrip, SiteUsage,
+    TrafficUsage,
 };
 use understudy_proto::{NodeId, ShardId};
-use understudy_protocol::tables::NodeState;
+use understudy_protocol::tables::{Namespace, NodeState};
 use understudy_runtime::clock;
 use understudy_runtime::identity::ServerId;
 use understudy_runtime::machine::Machine;
@@ -52,6 +54,7 @@ impl Usage for UsageServer {
             true => round_trips(node).await,
             false => Vec::new(),
         };
+        let traffic = Some(traffic(node, &namespace).await);
         let shards = (0..namespace.shards).filter_map(|index| namespace.shard(index));
         let usage = &node.counts.usage;
         let times = usage.update_times(shards.map(|shard: ShardId| shard));
@@ -81,6 +84,7 @@ impl Usage for UsageServer {
             timed_updates: times.count,
             update_us: times.us,
             round_trips,
+            traffic,
         }))
     }
 
@@ -117,6 +121,22 @@ impl Usage for UsageServer {
     ) -> Result<Response<GetLoadHistoryResponse>, Status> {
         let samples = self.node.metrics.history.lock().clone().into();
         Ok(Response::new(GetLoadHistoryResponse { samples }))
+    }
+}
+
+async fn traffic(node: &Node, namespace: &Namespace) -> TrafficUsage {
+    let primaries = node.host.primaries().await.into_iter();
+    let own = primaries.filter(|primary| namespace.shard_range().contains(&primary.shard));
+    let count = |kind| node.counts.usage.traffic(namespace.id, kind);
+    TrafficUsage {
+        operations: node.operation_usage(namespace.id),
+        http_requests: count(Traffic::Http),
+        forwarded_requests: count(Traffic::Forwarded),
+        updates_across_shards: count(Traffic::UpdateAcrossShards),
+        reads_across_shards: count(Traffic::ReadAcrossShards),
+        function_calls: count(Traffic::FunctionCall),
+        watch_seconds: count(Traffic::WatchSecond),
+        log_readers: own.map(|primary| primary.log_readers as u64).sum(),
     }
 }
 

@@ -106,6 +106,7 @@ impl Driver {
                     lag: replica.lag(),
                     held_log: replica.held_log(),
                     transactions: replica.transactions(&context),
+                    log_readers: self.log_watchers.readers(shard),
                 });
                 drop(reply.send(states.collect()));
             }

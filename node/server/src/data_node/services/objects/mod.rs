@@ -23,6 +23,7 @@ mod write;
 
 use crate::data_node::node::Node;
 use crate::request_stats::{Operation, Timer};
+use crate::shard::Traffic;
 pub use context::CallContext;
 use detach::DetachOnDrop;
 use std::sync::Arc;
@@ -60,6 +61,11 @@ impl ObjectsServer {
 
 /// Entry points for the services of other protocols on the same port.
 impl ObjectsServer {
+    /// Counts a read or an update that has arrived over HTTP.
+    pub fn count_http(&self, namespace: &str) {
+        self.node.count_traffic(namespace, Traffic::Http);
+    }
+
     /// Makes one attempt of a write in the caller's task. If the future is dropped, the write may still take effect.
     /// `is_small`: the response has no objects.
     pub async fn attempt_for(

@@ -7,7 +7,7 @@ use super::gathering::Gathering;
 use super::other_layout::adapt_read;
 use super::write::stopping;
 use crate::data_node::node::{Deadline, Node, Retries, with_setting};
-use crate::shard::{ReadMode, ReadResponder};
+use crate::shard::{ReadMode, ReadResponder, Traffic};
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::oneshot;
@@ -73,6 +73,9 @@ pub(super) fn check(
         let site = site.map_or("", |site| node.site_of(site));
         let usage = &node.counts.usage;
         usage.count_read(namespace.id, site, request.keys.len(), !at_primary);
+        if spans_shards {
+            usage.count_traffic(namespace.id, Traffic::ReadAcrossShards);
+        }
     }
     Ok(CheckedRead {
         shard,
@@ -189,6 +192,8 @@ pub(super) async fn attempt(
     if request.site.is_empty() {
         request.site.clone_from(&node.site);
     }
+    let usage = &node.counts.usage;
+    usage.count_traffic(namespace.id, Traffic::Forwarded);
     let (shards, deadline) = ([shard], Deadline::after(now, request.deadline_ms));
     let forward = node.forward(caller, primary, &shards, deadline);
     let response = forward.read_keys(request).await;

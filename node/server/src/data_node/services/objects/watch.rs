@@ -22,6 +22,7 @@ use super::range;
 use super::shard_list::{self, Group, Shard};
 use crate::client_queue::ClientQueue;
 use crate::data_node::node::{Node, check_shard_count, has_grown};
+use crate::shard::Traffic;
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -52,7 +53,7 @@ const START_WAIT: Duration = Duration::from_millis(500);
 const UNREADABLE_MARGIN: Duration = Duration::from_secs(4);
 /// The metadata key of a failure that means that the watch's node has outdated tables.
 const OUTDATED_KEY: &str = "outdated";
-/// The interval between progress messages.
+/// The interval between progress messages. Each interval counts as one `Traffic::WatchSecond`.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// The shortest life of the groups, so that streams deliver changes even while many primaries move.
 const REGROUP_INTERVAL_MIN: Duration = Duration::from_millis(500);
@@ -159,6 +160,8 @@ impl Watch {
             sleep(PROGRESS_EVERY).await;
             check_leases(&self.node)?;
             if self.relayed.is_none() {
+                let usage = &self.node.counts.usage;
+                usage.count_traffic(self.namespace.id, Traffic::WatchSecond);
                 self.out.send_heartbeat().await;
             }
         }

@@ -14,7 +14,7 @@ use super::prefix_deletion;
 use crate::data_node::node::{Deadline, Earlier, Node, Patience, Retries, deadline_passed};
 use crate::request_ids::{self, IdClaim};
 use crate::shard::admission::{LARGE_WRITE_BYTES, admit_forwarded};
-use crate::shard::{ClientWrite, Responder};
+use crate::shard::{ClientWrite, Responder, Traffic};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use understudy_proto::{NodeId, Sequence, ShardId, v1};
 use understudy_protocol::features::{CALLS, SEPARATE_CONDITIONS};
 use understudy_protocol::features::{COUNTER_BOUNDS, Feature};
 use understudy_protocol::record::conflict::resolution;
-use understudy_protocol::request::{Op, Request as ShardRequest};
+use understudy_protocol::request::{Op, Precondition, Request as ShardRequest};
 use understudy_protocol::shard::effect::WriteResponse;
 use understudy_protocol::store::Stored;
 use understudy_protocol::tables::Namespace;
@@ -166,11 +166,16 @@ pub(super) fn check(
             client: id.client,
             reads_only: None,
         };
+        let primary = node.other_primary(shard);
+        if primary.is_none() {
+            let usage = &node.counts.usage;
+            usage.count_traffic(namespace.id, Traffic::FunctionCall);
+        }
         return Ok(CheckedWrite {
             shard,
             write,
             claim,
-            primary: node.other_primary(shard),
+            primary,
             keys,
         });
     }
@@ -194,6 +199,11 @@ pub(super) fn check(
     if primary.is_none() {
         let usage = &node.counts.usage;
         usage.count_update(namespace.id, caller_site, &content.ops);
+        let keys = content.ops.iter().map(Op::key);
+        let keys = keys.chain(content.preconditions.iter().map(Precondition::key));
+        if may_span && namespace.layout().spans_shards(keys) {
+            usage.count_traffic(namespace.id, Traffic::UpdateAcrossShards);
+        }
     }
     let is_read = |op: &Op| matches!(op, Op::Get { .. });
     let has_reads = content.ops.iter().any(is_read);
@@ -450,6 +460,7 @@ impl<'a> Write<'a> {
         if request.site.is_empty() {
             request.site.clone_from(&node.site);
         }
+        node.count_traffic(&request.namespace, Traffic::Forwarded);
         let shards = [shard];
         let mut forward = node.forward(caller, to, &shards, deadline);
         // A function call depends on the node that has built it.
