@@ -94,7 +94,12 @@ pub struct Load {
     /// The mean interval between two transactions of one client.
     pub every_ms: f64,
     pub arrivals: Arrivals,
+    pub protocol: Protocol,
     pub operations: u64,
+    /// The share of transactions whose operations choose their objects in any shard.
+    pub across_shards: f64,
+    /// True if the objects are counters. An update then tests the first counter that it writes, and adds to each.
+    pub counters: bool,
     /// The fraction of operations that are reads.
     pub reads: f64,
     /// Each transaction has the same number of reads.
@@ -125,6 +130,14 @@ impl Load {
     }
 }
 
+/// The API that the clients use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Grpc,
+    /// HTTP with JSON.
+    Http,
+}
+
 /// When a client sends its next transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrivals {
@@ -150,6 +163,8 @@ pub struct Replication {
     pub forward: Forward,
     /// An `in_sync` shard refuses updates while fewer replicas than this are in sync.
     pub min_in_sync: u64,
+    /// True if the namespace allows transactions across shards.
+    pub transactions: bool,
     /// True if replicas outside the primary's site are updated asynchronously, whatever the algorithm does within a
     /// site.
     pub lazy_between_sites: bool,
@@ -194,7 +209,7 @@ pub enum ReadsAt {
     Any,
 }
 
-/// How an update reaches the server that may execute it.
+/// How a request reaches the server that may execute it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Updates {
     /// The client knows the primary.

@@ -4,15 +4,15 @@ use super::replication::replication;
 use super::section::{Choices, ErrorLog, Section};
 use super::{
     Arrivals, CLIENTS_MAX, Choice, Costs, Link, Load, MachineSharing, OBJECTS_MAX, OUTAGES_MAX,
-    Outage, Run, SERVERS_MAX, SITES_MAX, Scenario, ServerSpec, Site, TRANSACTIONS_MAX, Want,
-    server_names,
+    Outage, Protocol, Run, SERVERS_MAX, SITES_MAX, Scenario, ServerSpec, Site, TRANSACTIONS_MAX,
+    Want, server_names,
 };
 use crate::result::FIGURES;
 use toml::Spanned;
 use toml::de::DeTable;
 use understudy_proto::limits::{
     OPS_PER_REQUEST_MAX, REQUEST_BYTES_MAX, SHARDS_PER_NAMESPACE_DEFAULT, SHARDS_PER_NAMESPACE_MAX,
-    VALUE_BYTES_MAX,
+    TRANSACTION_BYTES_MAX, TRANSACTION_SHARDS_MAX, VALUE_BYTES_MAX,
 };
 
 /// Names in `[link]` that are not site names.
@@ -35,6 +35,11 @@ const ARRIVALS: &Choices<Arrivals> = &[
     ("open", Arrivals::Open),
     ("steady", Arrivals::Steady),
 ];
+const PROTOCOLS: &Choices<Protocol> = &[("grpc", Protocol::Grpc), ("http", Protocol::Http)];
+
+/// The size of a counter's value, and an upper bound on the size of a key.
+const COUNTER_BYTES: u64 = 8;
+const KEY_BYTES: u64 = 16;
 
 /// Parses one combination. Returns `None` if an error was recorded.
 pub fn read(
@@ -48,7 +53,7 @@ pub fn read(
     let server = server(root.section("server"));
     let costs = costs(root.section("costs"));
     let load = load(root.section("load"), &sites);
-    let replication = replication(root.section("replication"), &sites);
+    let replication = replication(root.section("replication"), &sites, &load);
     let outages = outages(root.list("outage"), &sites);
     let run = run(root.section("run"), &sites, &load);
     let want = want(root.section("want"));
@@ -247,7 +252,10 @@ fn load(table: Section<'_, '_>, sites: &[Site]) -> Load {
     let mut load = Load {
         every_ms: table.number("every_ms", 0.0..=86_400_000.0, 1_000.0),
         arrivals: table.choice("arrivals", ARRIVALS, arrivals),
+        protocol: table.choice("protocol", PROTOCOLS, Protocol::Grpc),
         operations: table.count("operations", 1..=OPS_PER_REQUEST_MAX as u64, 1),
+        across_shards: table.number("across_shards", part.clone(), 0.0),
+        counters: table.flag("counters", false),
         reads: table.number("reads", part.clone(), 0.8),
         same_mix: table.flag("same_mix", false),
         value_bytes: table.count("value_bytes", 0..=VALUE_BYTES_MAX as u64, 256),
@@ -279,6 +287,12 @@ fn load(table: Section<'_, '_>, sites: &[Site]) -> Load {
             load.every_ms = updates * 1e3 / updates_per_s;
         }
     }
+    if load.counters {
+        load.value_bytes = COUNTER_BYTES;
+        if table.has("value_bytes") {
+            table.error("value_bytes", "counters have a fixed size");
+        }
+    }
     if load.shards > load.objects {
         table.error("shards", "there are more of them than objects");
     }
@@ -291,8 +305,23 @@ fn load(table: Section<'_, '_>, sites: &[Site]) -> Load {
     if load.operations * load.value_bytes > REQUEST_BYTES_MAX as u64 {
         table.error("value_bytes", "a transaction may write 4 MiB at most");
     }
+    if load.across_shards > 0.0 {
+        check_across_shards(&table, &load);
+    }
     table.finish();
     load
+}
+
+fn check_across_shards(table: &Section<'_, '_>, load: &Load) {
+    // So the limit on operations also bounds the shards of a transaction.
+    const { assert!(OPS_PER_REQUEST_MAX <= TRANSACTION_SHARDS_MAX) };
+    if load.operations < 2 {
+        table.error("across_shards", "needs `operations` of at least 2");
+    }
+    if load.operations * (KEY_BYTES + load.value_bytes) > TRANSACTION_BYTES_MAX as u64 {
+        let why = format!("such a transaction may have {TRANSACTION_BYTES_MAX} bytes at most");
+        table.error("across_shards", why);
+    }
 }
 
 fn outages(mut list: Vec<Section<'_, '_>>, sites: &[Site]) -> Vec<Outage> {

@@ -2,7 +2,8 @@
 
 use super::section::{Choices, Section};
 use super::{
-    ALGORITHMS, Entry, Forward, Kind, Primaries, ReadsAt, Replication, Site, Updates, server_names,
+    ALGORITHMS, Entry, Forward, Kind, Load, Primaries, Protocol, ReadsAt, Replication, Site,
+    Updates, server_names,
 };
 use crate::defaults;
 use std::collections::BTreeMap;
@@ -22,7 +23,7 @@ const FORWARD: &Choices<Forward> = &[
     ("object", Forward::Object),
 ];
 
-pub fn replication(table: Section<'_, '_>, sites: &[Site]) -> Replication {
+pub fn replication(table: Section<'_, '_>, sites: &[Site], load: &Load) -> Replication {
     let algorithm = algorithm(&table);
     let replica_sites = allowed_sites(&table, sites);
     let numbered = sites.iter().enumerate();
@@ -46,6 +47,11 @@ pub fn replication(table: Section<'_, '_>, sites: &[Site]) -> Replication {
         ReplicationFormat::Operation => Forward::Operation,
         ReplicationFormat::Object => Forward::Object,
     };
+    // An HTTP client does not know the primaries.
+    let usual_updates = match load.protocol {
+        Protocol::Grpc => Updates::Direct,
+        Protocol::Http => Updates::Forward,
+    };
     let down_after_ms = defaults::down_after().as_millis() as f64;
     let mut replication = Replication {
         algorithm,
@@ -55,10 +61,11 @@ pub fn replication(table: Section<'_, '_>, sites: &[Site]) -> Replication {
         placement: placement(&table, sites, copies),
         forward: table.choice("forward", FORWARD, usual_forward),
         min_in_sync: table.count("min_in_sync", counts, usual.min_in_sync.into()),
+        transactions: load.across_shards > 0.0,
         lazy_between_sites: table.flag("lazy_between_sites", false),
         wait_for: table.count("wait_for", 0..=u64::from(COPIES_MAX) - 1, 0),
         reads_at: table.choice("reads_at", READS_AT, ReadsAt::Primary),
-        updates: table.choice("updates", UPDATES, Updates::Direct),
+        updates: table.choice("updates", UPDATES, usual_updates),
         linear: table.choice(
             "interaction",
             &[("constant", false), ("linear", true)],
@@ -86,6 +93,7 @@ impl Replication {
                 _ => ReplicationMode::Lazy,
             },
             min_in_sync: self.min_in_sync as u32,
+            transactions: self.transactions,
             replication_format: match self.forward {
                 Forward::Components => ReplicationFormat::Components,
                 Forward::Operation => ReplicationFormat::Operation,
@@ -217,9 +225,23 @@ fn check(table: &Section<'_, '_>, replication: &Replication, replicas: u64) {
     let reject = |key: &str, why: &str| {
         table.error(key, format!("{} {why}", algorithm.name));
     };
-    if let Err(Refusal::Invalid { field, why }) = defaults::check_namespace(replication.namespace())
-    {
-        table.error(&field, why);
+    match defaults::check_namespace(replication.namespace()) {
+        _ if replication.transactions && !algorithm.stores => {
+            let why =
+                "is a model without transactions across shards: `load.across_shards` needs in_sync";
+            reject("algorithm", why);
+        }
+        Err(Refusal::Invalid { field, why }) if field == "transactions" => {
+            let why = format!("`load.across_shards` needs `--transactions`, which {why}");
+            table.error("algorithm", why);
+        }
+        Err(Refusal::Invalid { field, why }) => table.error(&field, why),
+        _ => {}
+    }
+    if replication.transactions && replication.lazy_between_sites {
+        let why =
+            "a failover could lose half of a transaction, so `load.across_shards` has to be 0";
+        table.error("lazy_between_sites", why);
     }
     if replication.voting && !algorithm.eager_model {
         reject("voting", "commits without a vote");
