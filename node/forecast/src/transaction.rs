@@ -1,4 +1,4 @@
-//! A client's transaction: reads and writes of objects in one shard.
+//! A client's transaction: reads and writes of objects.
 
 use crate::ids::{Server, Shard};
 use std::cell::Cell;
@@ -9,6 +9,7 @@ pub struct Transaction {
     /// The client's sequence number, starting at 1.
     pub sequence: u64,
     pub client: usize,
+    /// The shard of the first operation. It coordinates a transaction across shards.
     pub shard: Shard,
     pub operations: Vec<Operation>,
     /// How many of the operations write.
@@ -23,6 +24,7 @@ pub struct Transaction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
     pub object: u32,
+    pub shard: Shard,
     pub writes: bool,
 }
 
@@ -44,6 +46,10 @@ pub(crate) struct Progress {
 impl Transaction {
     pub fn is_update(&self) -> bool {
         self.writes > 0
+    }
+
+    pub fn spans_shards(&self) -> bool {
+        self.operations.iter().any(|each| each.shard != self.shard)
     }
 
     /// Returns the objects that the transaction writes.

@@ -1,5 +1,6 @@
 //! The package's integration tests. They form one program, because each further one compiles the same generic code again.
 
+mod across_shards;
 mod algorithms;
 mod benchmarks;
 mod forecast_examples;

@@ -2,16 +2,18 @@
 //!
 //! A log record includes the value that it replaces. So the objects exist before the load starts: otherwise a long run
 //! would send more bytes per update than a short one. To bound the time and memory for that, the objects of a large data
-//! set share keys.
+//! set share keys. With transactions across shards they do not, because they would then share locks too.
 
 use super::product::shard_id;
 use crate::ids::Shard;
 use crate::scenario::Load;
-use crate::transaction::Operation;
+use crate::transaction::Transaction;
 use bytes::Bytes;
+use std::collections::BTreeMap;
+use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::{ClientId, LogPosition, RequestId, Sequence};
-use understudy_protocol::object::{LastWrite, Object};
-use understudy_protocol::request::Op;
+use understudy_protocol::object::{LastWrite, Object, Value};
+use understudy_protocol::request::{Op, Precondition};
 use understudy_protocol::store::{Batch, Meta, StoreChange};
 
 /// The number and the total size of the objects beyond which they share keys.
@@ -20,12 +22,18 @@ const BYTES_MAX: u64 = 32 << 20;
 /// Very many shards or operations need more keys. Objects beyond this size are created by their first write.
 const INITIAL_BYTES_MAX: u64 = 128 << 20;
 
+/// The first value of a counter, and the amount of a transfer.
+const BALANCE: i64 = 1_000_000;
+const AMOUNT: i64 = 100;
+
 #[derive(Debug)]
 pub struct Objects {
-    /// All keys, four bytes each. Key `k` belongs to the shard `k % shards`.
-    keys: Bytes,
-    value: Bytes,
-    shards: usize,
+    /// The number of keys. Key `k` belongs to the shard `k % shards`, and ends with `k` in four bytes.
+    keys: usize,
+    /// The prefix of each shard's keys. The replicas hash keys only for transactions across shards, so it is otherwise empty.
+    tags: Vec<String>,
+    /// `None` if the objects are counters.
+    value: Option<Bytes>,
     /// The number of keys that exist at the start.
     initial: usize,
 }
@@ -36,32 +44,61 @@ impl Objects {
         let wanted = (BYTES_MAX / size).min(KEYS_MAX);
         // The operations of one transaction should rarely share a key.
         let per_shard = (wanted / load.shards).max(8 * load.operations - 7);
-        let keys = load.objects.min(per_shard * load.shards);
+        let shared = load.objects.min(per_shard * load.shards);
+        let (keys, tags) = match load.across_shards > 0.0 {
+            true => (load.objects, tags(load.shards as u32)),
+            false => (shared, vec![String::new(); load.shards as usize]),
+        };
         Objects {
-            keys: (0..keys as u32).flat_map(u32::to_be_bytes).collect(),
-            value: vec![b'v'; load.value_bytes as usize].into(),
-            shards: load.shards as usize,
+            keys: keys as usize,
+            tags,
+            value: (!load.counters).then(|| vec![b'v'; load.value_bytes as usize].into()),
             initial: match load.updates() > 0.0 {
-                true => keys.min(INITIAL_BYTES_MAX / size) as usize,
+                true => shared.min(INITIAL_BYTES_MAX / size) as usize,
                 false => 0,
             },
         }
     }
 
-    fn key(&self, object: usize) -> Bytes {
-        let at = object * 4 % self.keys.len();
-        self.keys.slice(at..at + 4)
+    pub fn key(&self, object: u32) -> Bytes {
+        let number = object as usize % self.keys;
+        let tag = self.tags[number % self.tags.len()].as_bytes();
+        [tag, &(number as u32).to_be_bytes()].concat().into()
     }
 
-    pub fn op(&self, operation: Operation) -> Op {
-        let key = self.key(operation.object as usize);
-        match operation.writes {
-            true => Op::Put {
-                key,
-                value: self.value.clone(),
-            },
-            false => Op::Get { key },
-        }
+    /// Returns the first object with this key.
+    pub fn object(key: &[u8]) -> u32 {
+        u32::from_be_bytes(*key.last_chunk().expect("a key ends with its number"))
+    }
+
+    /// Returns the operations and the conditions of an update.
+    pub fn content(&self, transaction: &Transaction) -> (Vec<Op>, Vec<Precondition>) {
+        let mut conditions = Vec::new();
+        let ops = transaction.operations.iter().map(|operation| {
+            let (key, name) = (self.key(operation.object), Bytes::new());
+            match (operation.writes, self.value.clone()) {
+                (false, _) => Op::Get { key },
+                (true, Some(value)) => Op::Put { key, value },
+                (true, None) => {
+                    let is_source = conditions.is_empty();
+                    if is_source {
+                        // The condition always holds, so that the load does not change during a run.
+                        conditions.push(Precondition::AtLeast {
+                            key: key.clone(),
+                            name: name.clone(),
+                            bound: i64::MIN,
+                        });
+                    }
+                    Op::Add {
+                        key,
+                        name,
+                        delta: if is_source { -AMOUNT } else { AMOUNT },
+                        no_result: false,
+                    }
+                }
+            }
+        });
+        (ops.collect(), conditions)
     }
 
     /// Returns the batch that creates the shard's objects in an empty store.
@@ -73,12 +110,16 @@ impl Objects {
                 sequence: Sequence(0),
             },
         };
-        let put = |object: usize| StoreChange::PutObject {
+        let mut object = Object::plain(self.value.clone().unwrap_or_default(), last);
+        if self.value.is_none() {
+            object.components[0].value = Value::Counter(BALANCE);
+        }
+        let put = |number: usize| StoreChange::PutObject {
             generation: 0,
-            key: self.key(object),
-            object: Some(Object::plain(self.value.clone(), last)),
+            key: self.key(number as u32),
+            object: Some(object.clone()),
         };
-        let puts = (shard.0..self.initial).step_by(self.shards).map(put);
+        let puts = (shard.0..self.initial).step_by(self.tags.len()).map(put);
         let meta = StoreChange::PutMeta(Box::new(Meta::empty()));
         Batch {
             shard: shard_id(shard),
@@ -86,4 +127,16 @@ impl Objects {
             changes: puts.chain([meta]).collect(),
         }
     }
+}
+
+/// Returns, for each shard, a tag that puts a key into that shard.
+fn tags(shards: u32) -> Vec<String> {
+    let mut found = BTreeMap::new();
+    let mut candidates = (0..).map(|number: u64| format!("{{{number}}}"));
+    while found.len() < shards as usize {
+        let tag = candidates.next().expect("the numbers do not end");
+        let shard = shard_index(tag.as_bytes(), shards);
+        found.entry(shard).or_insert(tag);
+    }
+    found.into_values().collect()
 }

@@ -4,13 +4,15 @@
 //! no managers: leases never expire, and shard assignments come from the scenario's placement. Only assignment requests
 //! that change the in-sync set are granted.
 
+mod across_shards;
+
 use super::Algorithm;
 use super::objects::Objects;
 use super::pending::Pending;
 use super::sizes::{size_of, volume_of};
-use super::urgency::Urgency;
+use super::urgency::{Urgency, has_record};
 use crate::defaults::{self, LOG_AGE_HOURS, TICK_MS};
-use crate::scenario::{Arrivals, Scenario};
+use crate::scenario::{Arrivals, ReadsAt, Scenario, Updates};
 use crate::transaction::Transaction;
 use crate::world::{Placement, Server, Shard, StepContext};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +35,7 @@ use understudy_protocol::shard::message::Message;
 use understudy_protocol::store::Batch;
 use understudy_protocol::testing::{KnownClients, MemoryStore};
 use understudy_protocol::time::{Duration, Instant};
+use understudy_protocol::transaction::Layout;
 
 /// The initial clock value, large enough that subtracting a duration cannot underflow.
 const CLOCK_START: Instant = Instant(1_000_000_000);
@@ -53,6 +56,8 @@ pub struct Product<const IN_SYNC: bool> {
     objects: Objects,
     /// The maximum number of transactions that one client has in flight.
     in_flight_max: u64,
+    /// True if the servers forward the requests that they cannot run.
+    forwards: bool,
     wait_for: u32,
     min_in_sync: u32,
     /// The largest latency between two sites, including jitter.
@@ -176,6 +181,11 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
                     shards: load.shards as u32,
                     ..LogRetention::default()
                 },
+                transactions: namespace.transactions,
+                layout: namespace.transactions.then_some(Layout {
+                    first: shard_id(Shard(0)),
+                    shards: load.shards as u32,
+                }),
                 ..KnownClients::default()
             },
             objects,
@@ -183,6 +193,7 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
                 Arrivals::Closed => 1,
                 Arrivals::Open | Arrivals::Steady => UNANSWERED_MAX,
             },
+            forwards: scenario.replication.updates == Updates::Forward,
             wait_for: scenario.replication.wait_for as u32,
             min_in_sync: namespace.min_in_sync,
             slowest_ms: latencies.fold(0.0, f64::max),
@@ -195,14 +206,29 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
         1_000.0 + 40.0 * self.slowest_ms
     }
 
+    fn runs_at(&self, at: Server, transaction: &Transaction, placement: &Placement) -> Server {
+        let shard = transaction.shard;
+        // A node without a replica forwards every read to the primary.
+        let is_forwarded = self.forwards && !placement.copies(shard).contains(&at);
+        match is_forwarded || needs_primary(transaction, placement) {
+            true => placement.primary(shard),
+            false => placement.nearest_replica(at, shard),
+        }
+    }
+
     fn on_request(
         &mut self,
         transaction: Rc<Transaction>,
         ctx: &mut StepContext<'_, Self::Message>,
     ) {
-        ctx.execute(&transaction);
+        // The participants of a transaction across shards execute the other operations.
+        let operations = transaction.operations.iter();
+        let own = operations.filter(|operation| operation.shard == transaction.shard);
+        ctx.execute_on(own.map(|operation| operation.object));
         if transaction.is_update() {
             self.write(transaction, ctx);
+        } else if let Some(keys) = self.deferred_keys(&transaction, ctx) {
+            self.defer_read(transaction, keys, ctx);
         } else if self.may_read(transaction.shard, ctx) {
             ctx.answer(&transaction);
         } else {
@@ -216,8 +242,10 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
         (shard, message): Self::Message,
         ctx: &mut StepContext<'_, Self::Message>,
     ) {
-        let from = node_of(from);
-        self.step(shard, Input::Message { from, message }, ctx);
+        if let Some(message) = self.relay_or_accept(shard, message, ctx) {
+            let from = node_of(from);
+            self.step(shard, Input::Message { from, message }, ctx);
+        }
     }
 
     fn on_durable(&mut self, numbers: &[u64], ctx: &mut StepContext<'_, Self::Message>) {
@@ -294,15 +322,13 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
 
 impl<const IN_SYNC: bool> Product<IN_SYNC> {
     fn write(&mut self, transaction: Rc<Transaction>, ctx: &mut StepContext<'_, (Shard, Message)>) {
-        let operations = transaction.operations.iter();
-        let operations = operations.map(|operation| self.objects.op(*operation));
         let id = RequestId {
             client: ClientId(transaction.client as u128 + 1),
             sequence: Sequence(transaction.sequence),
         };
         let answered = Sequence(transaction.sequence.saturating_sub(self.in_flight_max));
-        let operations = operations.collect();
-        let request = Request::new(id, NamespaceId(1), operations, Vec::new(), answered);
+        let (operations, conditions) = self.objects.content(&transaction);
+        let request = Request::new(id, NamespaceId(1), operations, conditions, answered);
         let shard = transaction.shard;
         let write = Write {
             caller: Caller(self.waiting.put(transaction)),
@@ -412,6 +438,7 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
         match effect {
             Effect::Persist(batch) => {
                 let volume = volume_of(&batch, IN_SYNC);
+                let awaited = awaited || (self.clients.transactions && has_record(&batch));
                 let number = self.batches.put((ctx.at(), batch));
                 match awaited {
                     true => ctx.write(number, volume),
@@ -435,8 +462,16 @@ impl<const IN_SYNC: bool> Product<IN_SYNC> {
                     Err(_) => ctx.refuse(&transaction),
                 }
             }
+            Effect::SendToShard { shard, message } => self.route(shard_of(shard), message, ctx),
+            Effect::Read {
+                caller, response, ..
+            } => match (self.waiting.take(caller.0), response) {
+                (Some(transaction), Ok(_)) => ctx.answer(&transaction),
+                (Some(transaction), Err(_)) => ctx.refuse(&transaction),
+                (None, _) => {}
+            },
             Effect::Broken(error) => panic!("{}: {error}", shard_id(shard)),
-            // A forecast requests no seals, reads or scrubs, and the other effects are only for the operator.
+            // A forecast requests no seals or scrubs, and the other effects are only for the operator.
             _ => {}
         }
     }
@@ -546,6 +581,12 @@ impl AssignmentState {
         self.placement_revision = revision;
         self.revision += 1;
     }
+}
+
+fn needs_primary(transaction: &Transaction, placement: &Placement) -> bool {
+    transaction.is_update()
+        || placement.reads_at() == ReadsAt::Primary
+        || transaction.spans_shards()
 }
 
 fn now<M>(ctx: &StepContext<'_, M>) -> Instant {

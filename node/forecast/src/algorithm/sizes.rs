@@ -25,6 +25,7 @@ pub fn size_of(message: &Message) -> u64 {
             let objects = objects.filter_map(|(_, object)| object.as_ref());
             objects.map(size_of_object).sum()
         }
+        Message::Transaction(message) => return message.size() as u64,
         _ => 0,
     };
     (SMALL_BYTES + contents) as u64

@@ -1,11 +1,13 @@
 //! Decides which writes and messages of Understudy's own replicas are urgent, which means that a client or primary is
-//! waiting for them. This mirrors a node's data thread (`node/server/src/shard/driver/effects.rs`).
+//! waiting for them. This mirrors a node's data thread (`node/server/src/shard/driver/effects.rs` and `router.rs`).
 
 use std::collections::BTreeSet;
 use understudy_proto::ShardId;
 use understudy_protocol::replicas::Replicas;
 use understudy_protocol::shard::effect::Input;
 use understudy_protocol::shard::message::Message;
+use understudy_protocol::store::Batch;
+use understudy_protocol::transaction::Kind;
 
 /// The urgency state of one server's replicas.
 #[derive(Default, Debug)]
@@ -41,7 +43,15 @@ impl Urgency {
     pub fn is_message_awaited(&self, shard: ShardId, message: &Message) -> bool {
         match message {
             Message::Ack(ack) => ack.beacon.is_none() && self.urgent.contains(&shard),
+            // `Done` only lets the coordinator delete its decision.
+            Message::Transaction(message) => message.kind != Kind::Done,
             message => !message.may_wait(),
         }
     }
+}
+
+/// Returns whether the batch has a log record. Transactions across shards may wait for any record, whatever input caused
+/// it, because any input can release a lock.
+pub fn has_record(batch: &Batch) -> bool {
+    batch.changes.iter().any(|it| it.appended().is_some())
 }

@@ -109,6 +109,10 @@ impl<A: Algorithm> World<'_, A> {
                 false => placement.primary(Shard(0)),
             };
             for operation in &transaction.operations {
+                let at = match operation.shard == transaction.shard {
+                    true => at,
+                    false => placement.primary(operation.shard),
+                };
                 caches[at.0].touch(operation.object);
             }
         }

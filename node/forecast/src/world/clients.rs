@@ -114,6 +114,7 @@ impl Clients {
             fits if fits < objects => fits as u32,
             _ => shard as u32,
         };
+        let is_across = load.across_shards > 0.0 && rng.fraction() < load.across_shards;
         let count = load.operations as usize;
         let fixed_writes = load.fixed_writes();
         let mut operations = Vec::with_capacity(count);
@@ -126,8 +127,15 @@ impl Clients {
                 true => index < fixed_writes,
                 false => rng.fraction() >= load.reads,
             };
-            let object = in_shard(object);
-            operations.push(Operation { object, writes });
+            let object = match is_across && index > 0 {
+                true => object as u32,
+                false => in_shard(object),
+            };
+            operations.push(Operation {
+                object,
+                shard: Shard(object as usize % shards),
+                writes,
+            });
         }
         Transaction {
             sequence: *sequence,

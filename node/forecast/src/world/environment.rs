@@ -5,13 +5,17 @@ use super::placement::Placement;
 use super::propagation::Propagation;
 use super::{ms, us};
 use crate::defaults::{ROUND_KIB_MIN, SYNC_TARGET_MS};
-use crate::scenario::{Costs, Scenario};
+use crate::scenario::{Costs, Protocol, Scenario};
 use crate::transaction::Transaction;
 use understudy_proto::limits::COMMIT_ROUND_BYTES_MAX;
 
 /// The approximate overhead of a message and of an operation.
 const MESSAGE_BYTES: u64 = 60;
 const OPERATION_BYTES: u64 = 30;
+/// The further size of HTTP's headers and of JSON: in a request, in a response, and for each operation in either.
+const HTTP_REQUEST_BYTES: u64 = 100;
+const HTTP_RESPONSE_BYTES: u64 = 250;
+const HTTP_OPERATION_BYTES: u64 = 20;
 
 #[derive(Debug)]
 pub struct Environment {
@@ -47,6 +51,7 @@ pub struct CostTable {
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
     value: u64,
+    protocol: Protocol,
 }
 
 impl Environment {
@@ -59,6 +64,7 @@ impl Environment {
             costs: CostTable::new(&scenario.costs),
             sizes: Sizes {
                 value: scenario.load.value_bytes,
+                protocol: scenario.load.protocol,
             },
             caches: caches.map(|objects| {
                 let each = |_| Cache::new(objects as usize);
@@ -129,12 +135,29 @@ impl Sizes {
 
     /// Returns the size of a client's request.
     pub fn request(&self, transaction: &Transaction) -> u64 {
+        self.forwarded_request(transaction) + self.of_http(HTTP_REQUEST_BYTES, transaction)
+    }
+
+    /// Returns the size of the response to a client.
+    pub fn answer(&self, transaction: &Transaction) -> u64 {
+        self.forwarded_answer(transaction) + self.of_http(HTTP_RESPONSE_BYTES, transaction)
+    }
+
+    fn of_http(&self, message: u64, transaction: &Transaction) -> u64 {
+        match self.protocol {
+            Protocol::Grpc => 0,
+            Protocol::Http => message + transaction.operations.len() as u64 * HTTP_OPERATION_BYTES,
+        }
+    }
+
+    /// Returns the size of a request between servers, which always use gRPC.
+    pub fn forwarded_request(&self, transaction: &Transaction) -> u64 {
         let reads = transaction.operations.len() as u64 - transaction.writes;
         self.updates(transaction) + reads * OPERATION_BYTES
     }
 
-    /// Returns the size of the response, including the values read.
-    pub fn answer(&self, transaction: &Transaction) -> u64 {
+    /// Returns the size of the response to that request, including the values read.
+    pub fn forwarded_answer(&self, transaction: &Transaction) -> u64 {
         let reads = transaction.operations.len() as u64 - transaction.writes;
         MESSAGE_BYTES + reads * (OPERATION_BYTES + self.value)
     }

@@ -499,7 +499,7 @@ fn handle_input<A: Algorithm>(
             if runs_at == ctx.at {
                 algorithm.on_request(transaction, ctx);
             } else if updates == Updates::Forward {
-                let bytes = ctx.environment.sizes.request(&transaction);
+                let bytes = ctx.environment.sizes.forwarded_request(&transaction);
                 let forwarded = ServerMessage::Forwarded(transaction);
                 ctx.push(runs_at, bytes, forwarded, true);
             } else {

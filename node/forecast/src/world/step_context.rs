@@ -50,6 +50,8 @@ pub(super) struct StepOutput<M> {
 #[derive(Debug)]
 pub(super) struct Outgoing<M> {
     pub to: Server,
+    /// The receiving shard, if it is not the sending one. `to` may then be the sender's own server.
+    pub shard: Option<Shard>,
     pub bytes: u64,
     /// True if a client waits for the message.
     pub awaited: bool,
@@ -150,16 +152,21 @@ impl<M> StepContext<'_, M> {
 
     /// Like `execute`, for the operations in `from..upto`.
     pub fn execute_some(&mut self, transaction: &Transaction, from: usize, upto: usize) {
-        let operations = &transaction.operations[from..upto];
-        let costs = &self.environment.costs;
-        self.output.cpu[Component::Transactions as usize] +=
-            costs.operation * operations.len() as u64;
-        if let Some(caches) = &mut self.environment.caches {
-            let cache = &mut caches[self.at.0];
-            let misses = operations.iter().filter(|each| !cache.touch(each.object));
-            let misses = misses.count() as u64;
-            self.output.io_wait += misses * costs.read;
-            self.environment.misses += misses;
+        let operations = transaction.operations[from..upto].iter();
+        self.execute_on(operations.map(|operation| operation.object));
+    }
+
+    /// Like `execute`, for one operation on each of these objects.
+    pub fn execute_on(&mut self, objects: impl Iterator<Item = u32>) {
+        let environment = &mut *self.environment;
+        for object in objects {
+            self.output.cpu[Component::Transactions as usize] += environment.costs.operation;
+            if let Some(caches) = &mut environment.caches
+                && !caches[self.at.0].touch(object)
+            {
+                self.output.io_wait += environment.costs.read;
+                environment.misses += 1;
+            }
         }
     }
 
@@ -192,6 +199,25 @@ impl<M> StepContext<'_, M> {
         self.push(to, bytes, ServerMessage::Message(message), false);
     }
 
+    /// Sends a message to another shard's replica on `to`, which may be this server. `awaited` means that a client waits
+    /// for the message.
+    pub fn send_to_shard(
+        &mut self,
+        to: Server,
+        shard: Shard,
+        bytes: u64,
+        message: M,
+        awaited: bool,
+    ) {
+        self.output.sends.push(Outgoing {
+            to,
+            shard: Some(shard),
+            bytes,
+            awaited,
+            message: ServerMessage::Message(message),
+        });
+    }
+
     pub(super) fn push(
         &mut self,
         to: Server,
@@ -201,6 +227,7 @@ impl<M> StepContext<'_, M> {
     ) {
         self.output.sends.push(Outgoing {
             to,
+            shard: None,
             bytes,
             awaited,
             message,
@@ -222,6 +249,7 @@ impl<M> StepContext<'_, M> {
             .sends
             .extend(inner.sends.into_iter().map(|sent| Outgoing {
                 to: sent.to,
+                shard: sent.shard,
                 bytes: sent.bytes,
                 awaited: sent.awaited,
                 message: match sent.message {
@@ -269,7 +297,7 @@ impl<M> StepContext<'_, M> {
         if entry == self.at {
             self.output.answers.push((transaction.clone(), outcome));
         } else {
-            let bytes = self.environment.sizes.answer(transaction);
+            let bytes = self.environment.sizes.forwarded_answer(transaction);
             let response = ServerMessage::Answered(transaction.clone(), outcome);
             self.push(entry, bytes, response, true);
         }

@@ -73,21 +73,34 @@ impl<A: Algorithm> World<'_, A> {
         self.machines.submit(thread, job);
     }
 
-    /// Posts one step's messages for one other server to the outbox.
+    /// Posts one step's messages for one server to the outbox.
     pub(super) fn post(&mut self, from: Server, thread: usize, sent: Vec<Outgoing<A::Message>>) {
         let Some(to) = sent.first().map(|first| first.to) else {
             return;
         };
         let awaited = sent.iter().any(|each| each.awaited);
+        let bytes = sent.iter().map(|each| each.bytes).sum();
+        let mut parts: Vec<(usize, Vec<_>)> = Vec::new();
+        for each in sent {
+            let thread = match each.shard {
+                Some(shard) => self.machines.thread_of(to, shard),
+                None => self.machines.counterpart(thread, to),
+            };
+            match parts.last_mut() {
+                Some((last, messages)) if *last == thread => messages.push(each.message),
+                _ => parts.push((thread, vec![each.message])),
+            }
+        }
         let envelope = Envelope {
             from,
             to,
-            bytes: sent.iter().map(|each| each.bytes).sum(),
-            parts: vec![(
-                self.machines.counterpart(thread, to),
-                sent.into_iter().map(|each| each.message).collect(),
-            )],
+            bytes,
+            parts,
         };
+        // Messages between the shards of one server go straight to the mailboxes.
+        if to == from {
+            return self.deliver(Frame::Envelope(Box::new(envelope)));
+        }
         match self.outboxes.post(envelope, awaited, self.environment.now) {
             Posted::SendNow(envelope) => self.send(Frame::Envelope(Box::new(envelope))),
             Posted::Delayed { length, number } => {

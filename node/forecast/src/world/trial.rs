@@ -63,8 +63,10 @@ pub fn ramp_up(scenario: &Scenario) -> u64 {
         true => 3.0 + operations,
         false => 3.0,
     };
-    let network = round_trips * 2.0 * latencies.fold(0.0, f64::max);
-    let disks = 4.0 * (costs.sync_ms + costs.write_ms) + operations * costs.read_ms;
+    // A transaction across shards commits twice, and its locks last for a third commit.
+    let commits = if replication.transactions { 3.0 } else { 1.0 };
+    let network = commits * round_trips * 2.0 * latencies.fold(0.0, f64::max);
+    let disks = commits * 4.0 * (costs.sync_ms + costs.write_ms) + operations * costs.read_ms;
     let cpu = 10.0 * (costs.turn_us + costs.wake_us + costs.message_us) / 1e3;
     // An `in_sync` secondary may learn only from the next heartbeat that an update is committed.
     let heartbeat = u64::from(kind == Kind::InSync) * defaults::heartbeat_interval().as_millis();
