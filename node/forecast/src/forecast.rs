@@ -9,7 +9,7 @@
 
 use crate::algorithm;
 use crate::result::{
-    Component, FIGURES, Flow, Forecast, Measured, MissedBound, OverTime, Response, SiteResponse,
+    Blocked, Component, FIGURES, Flow, Forecast, Measured, OverTime, Response, SiteResponse,
     SiteTimes, Staleness, Times, Traffic, TrafficRates, Verdict, interval,
 };
 use crate::scenario::Scenario;
@@ -23,14 +23,16 @@ impl Scenario {
     pub fn forecast(&self) -> Forecast {
         let mut forecast = self.figures();
         forecast.notes.extend_from_slice(&self.replication.notes);
-        let bounds = self.want.bounds.iter();
-        let missed = bounds.filter_map(|(name, bound)| {
-            let mut figures = FIGURES.iter();
-            let figure = figures.find(|figure| figure.name == *name)?;
-            figure.check_bound(&forecast, *bound)
-        });
-        let missed: Vec<MissedBound> = missed.collect();
-        forecast.missed.extend(missed);
+        for (name, bound) in &self.want.bounds {
+            let figure = FIGURES.iter().find(|figure| figure.name == *name);
+            let figure = figure.expect("a scenario bounds only known figures");
+            let missed = figure.check_bound(&forecast, *bound);
+            forecast.missed.extend(missed);
+            let lack = figure.lack(&forecast);
+            let note =
+                lack.map(|lack| format!("{name} counts as missed, because the runs had {lack}"));
+            forecast.notes.extend(note);
+        }
         forecast
     }
 
@@ -78,6 +80,10 @@ impl Scenario {
                 "{TRIAL_TRANSACTIONS_MAX} transactions did not show whether the servers can carry this load"
             ));
         }
+        if forecast.failed_share > 0.0 {
+            let note = "some transactions time out although all servers are up";
+            forecast.notes.push(note.to_string());
+        }
         let trials = || [&trial].into_iter().chain(&outages);
         let most = trials().map(|run| run.on_one_disk_most).max();
         forecast.on_one_disk_most = forecast.on_one_disk_most.and(most);
@@ -97,22 +103,25 @@ impl Scenario {
             forecast.notes.push(format!(
                 "the limit of {TRIAL_TRANSACTIONS_MAX} transactions ended the run after {lasted_s:.0} s: the outages have to end earlier"
             ));
-            // A requirement that was not tested is not met.
-            let figure = "answered_in_outages";
-            let bounds = self.want.bounds.iter().filter(|(name, _)| *name == figure);
-            forecast
-                .missed
-                .extend(bounds.map(|(_, wanted)| MissedBound {
-                    figure,
-                    wanted: *wanted,
-                    got: None,
-                }));
             return;
         }
-        let counts = run.during_outages;
-        forecast.answered_in_outages =
-            (counts.sent > 0).then(|| counts.answered as f64 / counts.sent as f64);
-        forecast.failed_share = (counts.failed as f64 / counts.sent.max(1) as f64).min(1.0);
+        // A closed-loop client offers the transactions that it sends while all servers are up. It misses those that it
+        // does not send while it is blocked.
+        let counts = &run.during_outages;
+        let unsent = |time: fn(&Blocked) -> u64| -> f64 {
+            let sites = self.sites.iter().zip(&forecast.sites).zip(&counts.blocked);
+            let each = sites.map(|((site, times), blocked)| {
+                let both = [&times.reads, &times.updates].into_iter().flatten();
+                let per_s = both.map(|it| it.count as f64).sum::<f64>() / forecast.seconds;
+                let clients = site.clients.iter().sum::<u64>().max(1);
+                per_s / clients as f64 * time(blocked) as f64 / 1e9
+            });
+            each.sum()
+        };
+        let offered = counts.sent as f64 + unsent(|blocked| blocked.late);
+        let failed = counts.failed as f64 + unsent(|blocked| blocked.failed);
+        forecast.answered_in_outages = (counts.sent > 0).then(|| counts.answered as f64 / offered);
+        forecast.failed_share = (failed / offered.max(1.0)).min(1.0);
         // The managers would move the primaries back, which is not simulated. So this overload would end.
         if let Verdict::Overloaded(overload) = &run.verdict {
             forecast.notes.push(format!(

@@ -7,5 +7,6 @@ mod forecast_examples;
 mod forecast_manual;
 mod formulas;
 mod namespace;
+mod requirements;
 mod run_length;
 mod scenario_files;

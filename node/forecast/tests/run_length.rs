@@ -201,10 +201,8 @@ fn updates_that_never_reach_a_second_disk_are_not_counted() {
         (forecast.on_one_disk, forecast.on_one_disk_most),
         (None, None)
     );
-    assert_eq!(
-        (forecast.missed[0].figure, forecast.missed[0].got),
-        ("on_one_disk", None)
-    );
+    let missed = forecast.missed.iter().find(|it| it.figure == "on_one_disk");
+    assert_eq!(missed.expect("it grows").got, None);
 }
 
 #[test]

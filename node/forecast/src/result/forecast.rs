@@ -27,12 +27,12 @@ pub struct Forecast {
     pub on_one_disk: Option<f64>,
     pub on_one_disk_most: Option<u64>,
     pub aborted_share: f64,
-    /// The share of transactions that timed out at the client. With outages, the share of those sent during them.
+    /// The share of transactions that timed out at the client. With outages, the share of the load offered during them.
     pub failed_share: f64,
     /// The rate of concurrent updates of one object at two replicas.
     pub conflicts_per_s: f64,
     pub cache_misses_per_s: f64,
-    /// The share of transactions sent during an outage that succeeded within `patience_ms`.
+    /// The share of the load offered during outages that succeeded within `patience_ms`.
     pub answered_in_outages: Option<f64>,
     /// The busiest resource of each kind. The first one is the bottleneck.
     pub resources: Vec<Resource>,

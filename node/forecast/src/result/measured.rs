@@ -64,15 +64,26 @@ pub enum Verdict {
     Overloaded(Overload),
 }
 
-#[derive(Clone, Copy, Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub struct DuringOutages {
-    /// The number of transactions sent during an outage, and how many of them succeeded within `patience_ms`.
+    /// The number of transactions in flight during an outage, and how many of them succeeded within `patience_ms`.
     pub sent: u64,
     pub answered: u64,
     /// The transactions that timed out at the client.
     pub failed: u64,
     /// True if another server took over a shard.
     pub moved_primaries: bool,
+    /// By the clients' site.
+    pub blocked: Vec<Blocked>,
+}
+
+/// The time during outages in which closed-loop clients sent nothing, because they waited for a response.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Blocked {
+    /// The nanoseconds in which no response followed within `patience_ms`.
+    pub late: u64,
+    /// The nanoseconds in which the awaited transaction went on to time out.
+    pub failed: u64,
 }
 
 #[derive(Clone, Debug)]

@@ -9,13 +9,15 @@ mod series;
 mod table;
 mod times;
 
-pub use figures::{FIGURES, Figure, MissedBound};
+pub use figures::{FIGURES, Figure, MissedBound, Needs};
 pub use forecast::{
     Choice, Flow, Forecast, OverTime, Overload, Response, SiteResponse, Staleness, TrafficRates,
 };
 pub use gauge::Gauge;
 pub use html::html;
-pub use measured::{Component, DuringOutages, Measured, Resource, SiteTimes, Traffic, Verdict};
+pub use measured::{
+    Blocked, Component, DuringOutages, Measured, Resource, SiteTimes, Traffic, Verdict,
+};
 pub use series::{PerSecond, Series};
 pub use table::{Table, by_site, costs, number, summary};
 pub use times::{Times, interval};

@@ -3,8 +3,8 @@
 use super::Algorithm;
 use super::step_context::Outcome;
 use super::{Event, Server, World, ms};
-use crate::result::DuringOutages;
-use crate::scenario::{Outage, Scenario};
+use crate::result::{Blocked, DuringOutages};
+use crate::scenario::{Arrivals, Outage, Scenario};
 use crate::transaction::Transaction;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -22,8 +22,11 @@ pub struct Outages {
     planned: Vec<Outage>,
     take_over: u64,
     timeout: u64,
-    is_down: bool,
-    /// The transactions in flight by client and sequence number, each with whether it was sent during an outage.
+    /// True if a client sends nothing while it waits for a response.
+    clients_block: bool,
+    /// The start and the end of each outage that has begun. The end of the current one is `u64::MAX`.
+    periods: Vec<(u64, u64)>,
+    /// The transactions in flight by client and sequence number, each with whether it has met an outage.
     /// Tracked only if outages are planned.
     in_flight: BTreeMap<(usize, u64), (Rc<Transaction>, bool)>,
     pub counts: DuringOutages,
@@ -35,9 +38,13 @@ impl Outages {
             planned: scenario.outages.clone(),
             take_over: ms(scenario.replication.take_over_ms),
             timeout: ms(scenario.load.timeout_ms),
-            is_down: false,
+            clients_block: scenario.load.arrivals == Arrivals::Closed,
+            periods: Vec::new(),
             in_flight: BTreeMap::new(),
-            counts: DuringOutages::default(),
+            counts: DuringOutages {
+                blocked: vec![Blocked::default(); scenario.sites.len()],
+                ..DuringOutages::default()
+            },
         }
     }
 
@@ -61,19 +68,42 @@ impl Outages {
         if self.planned.is_empty() {
             return false;
         }
-        self.counts.sent += u64::from(self.is_down);
+        let is_down = self.periods.last().is_some_and(|(_, end)| *end == u64::MAX);
+        self.counts.sent += u64::from(is_down);
         let key = (transaction.client, transaction.sequence);
-        self.in_flight
-            .insert(key, (transaction.clone(), self.is_down));
+        self.in_flight.insert(key, (transaction.clone(), is_down));
         true
     }
 
-    pub fn on_reply(&mut self, transaction: &Transaction, outcome: Outcome, now: u64) {
+    /// Records the final outcome of a transaction whose client is at `site`.
+    pub fn on_reply(&mut self, transaction: &Transaction, site: usize, outcome: Outcome, now: u64) {
         let key = (transaction.client, transaction.sequence);
-        self.counts.failed += u64::from(matches!(outcome, Outcome::Retry | Outcome::Redirect(_)));
-        if let Some((_, true)) = self.in_flight.remove(&key) {
-            let in_time = now - transaction.sent <= self.timeout;
-            self.counts.answered += u64::from(in_time && outcome == Outcome::Done);
+        let has_failed = matches!(outcome, Outcome::Retry | Outcome::Redirect(_));
+        self.counts.failed += u64::from(has_failed);
+        let Some((_, true)) = self.in_flight.remove(&key) else {
+            return;
+        };
+        let in_time = now - transaction.sent <= self.timeout;
+        self.counts.answered += u64::from(in_time && outcome == Outcome::Done);
+        if self.clients_block {
+            let grace = if has_failed { 0 } else { self.timeout };
+            let late = self.time_down(transaction.sent, now.saturating_sub(grace));
+            let blocked = &mut self.counts.blocked[site];
+            blocked.late += late;
+            blocked.failed += u64::from(has_failed) * late;
+        }
+    }
+
+    /// Returns how much of the time between `from` and `to` lies within outages.
+    fn time_down(&self, from: u64, to: u64) -> u64 {
+        let overlap = |(start, end): &(u64, u64)| to.min(*end).saturating_sub(from.max(*start));
+        self.periods.iter().map(overlap).sum()
+    }
+
+    fn on_down(&mut self, now: u64) {
+        self.periods.push((now, u64::MAX));
+        for (_, has_met_outage) in self.in_flight.values_mut() {
+            self.counts.sent += u64::from(!std::mem::replace(has_met_outage, true));
         }
     }
 
@@ -88,7 +118,7 @@ impl Outages {
         self.planned.iter().map(|each| ms(each.for_s * 1e3)).sum()
     }
 
-    /// Returns whether a transaction that was sent during an outage is still in flight.
+    /// Returns whether a transaction that has met an outage is still in flight.
     pub fn has_unanswered(&self) -> bool {
         self.in_flight.values().any(|(_, in_outage)| *in_outage)
     }
@@ -111,7 +141,7 @@ impl<A: Algorithm> World<'_, A> {
                 self.machines.on_crash(server);
                 self.outboxes.on_crash(server);
                 self.algorithm.on_down(server);
-                self.outages.is_down = true;
+                self.outages.on_down(self.environment.now);
                 (server, Vec::new())
             }
             Step::Failover(server) => {
@@ -124,7 +154,8 @@ impl<A: Algorithm> World<'_, A> {
                 (server, placement.fail_over(server, successor))
             }
             Step::Back(server) => {
-                self.outages.is_down = false;
+                let period = self.outages.periods.last_mut();
+                period.expect("the outage has begun").1 = self.environment.now;
                 (server, placement.mark_up(server))
             }
         };

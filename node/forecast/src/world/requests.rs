@@ -72,7 +72,7 @@ impl<A: Algorithm> World<'_, A> {
         if self.tally.on_reply(&transaction, site, outcome, now) {
             self.reset_stats();
         }
-        self.outages.on_reply(&transaction, outcome, now);
+        self.outages.on_reply(&transaction, site, outcome, now);
         if self.scenario.load.arrivals == Arrivals::Closed && !self.tally.is_finished() {
             let pause = self.clients.pause(transaction.client);
             self.queue.after(pause, Event::Next(transaction.client));

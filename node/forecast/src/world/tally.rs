@@ -138,17 +138,18 @@ impl Tally {
         self.completed += 1;
         self.answers.add(now - self.began, 1.0);
         match outcome {
-            Outcome::Done => {
-                self.answered += 1;
-                for times in [&mut self.all_sites, &mut self.sites[site]] {
-                    match transaction.is_update() {
-                        true => times.updates.add(took),
-                        false => times.reads.add(took),
-                    }
-                }
-            }
+            Outcome::Done => self.answered += 1,
             Outcome::Aborted => self.aborted += 1,
             Outcome::Retry | Outcome::Redirect(_) => self.failed += 1,
+        }
+        // Without the timeouts, the response times would improve as more transactions fail.
+        if outcome != Outcome::Aborted {
+            for times in [&mut self.all_sites, &mut self.sites[site]] {
+                match transaction.is_update() {
+                    true => times.updates.add(took),
+                    false => times.reads.add(took),
+                }
+            }
         }
         let Some((count, time)) = self.warm_up else {
             return false;
@@ -226,7 +227,7 @@ impl<A: Algorithm> World<'_, A> {
             is_replicated: propagation.is_replicated(),
             conflicts: self.environment.conflicts,
             cache_misses: self.environment.misses,
-            during_outages: self.outages.counts,
+            during_outages: self.outages.counts.clone(),
             between_servers: self.network.between_servers,
             with_clients: self.network.with_clients,
             cpu: tally.cpu.map(|time| time as f64 / 1e9),
