@@ -7,6 +7,7 @@ mod forecast_examples;
 mod forecast_manual;
 mod formulas;
 mod namespace;
+mod properties;
 mod requirements;
 mod run_length;
 mod scenario_files;

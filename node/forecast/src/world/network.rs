@@ -1,7 +1,8 @@
 //! Models the links between servers, sites and clients: the delay of a message and its size in packets.
 //!
-//! A link transmits one message at a time. Packets are only counted, and are not events. Messages between two servers
-//! stay in order despite jitter, as on one TCP connection.
+//! A link transmits one message at a time in each direction. Within a site, a message needs both the sender's and the
+//! receiver's link. It passes them at the same time, and arrives when the later one is done. Packets are only counted,
+//! and are not events. Messages between two servers stay in order despite jitter, as on one TCP connection.
 
 use super::backlog::{Backlog, Trend};
 use super::{Server, ms};
@@ -27,11 +28,9 @@ pub struct Network {
     lan: Link,
     clients: Link,
     wan: Vec<Option<Link>>,
-    /// From each site to each other one.
-    wan_links: Vec<LinkDirection>,
-    /// From each server to the others of its site, and to its clients.
-    lan_links: Vec<LinkDirection>,
-    client_links: Vec<LinkDirection>,
+    servers: usize,
+    /// One direction from each site to each other one, and then one for each `Port` and server.
+    lines: Vec<LinkDirection>,
     rng: SeededRng,
     /// The arrival time of the latest message between two servers. Tracked only on links with jitter.
     arrivals: BTreeMap<(Server, Server), u64>,
@@ -43,6 +42,17 @@ pub struct Network {
     began: u64,
 }
 
+/// The directions of a server's links, to the other servers of its site and to its clients.
+#[derive(Clone, Copy, Debug)]
+enum Port {
+    ToServers,
+    FromServers,
+    ToClients,
+    FromClients,
+}
+
+const PORTS: usize = Port::FromClients as usize + 1;
+
 /// One direction of a link.
 #[derive(Clone, Copy, Default, Debug)]
 struct LinkDirection {
@@ -51,6 +61,17 @@ struct LinkDirection {
     /// The total transmission time.
     busy: u64,
     backlog: Backlog,
+}
+
+impl LinkDirection {
+    /// Queues a transmission, and returns the time at which it ends.
+    fn occupy(&mut self, duration: u64, now: u64) -> u64 {
+        self.busy += duration;
+        let queued = self.free_at.saturating_sub(now);
+        self.backlog.on_arrival(queued, duration);
+        self.free_at = now + queued + duration;
+        self.free_at
+    }
 }
 
 impl Network {
@@ -64,9 +85,8 @@ impl Network {
             lan: scenario.lan,
             clients: scenario.clients,
             wan: pairs.map(|(a, b)| between(a, b)).collect(),
-            wan_links: vec![LinkDirection::default(); sites * sites],
-            lan_links: vec![LinkDirection::default(); servers],
-            client_links: vec![LinkDirection::default(); servers],
+            servers,
+            lines: vec![LinkDirection::default(); sites * sites + PORTS * servers],
             rng,
             arrivals: BTreeMap::new(),
             between_servers: Traffic::default(),
@@ -87,43 +107,45 @@ impl Network {
     pub fn reset_stats(&mut self) {
         self.between_servers = Traffic::default();
         self.with_clients = Traffic::default();
-        let lines = self.wan_links.iter_mut();
-        let lines = lines
-            .chain(&mut self.lan_links)
-            .chain(&mut self.client_links);
-        lines.for_each(|line| line.busy = 0);
+        self.lines.iter_mut().for_each(|line| line.busy = 0);
+    }
+
+    /// Returns the indexes of the lines that a message needs. A client's own link is otherwise idle, so it has no line.
+    fn path(&self, from: Endpoint, to: Endpoint) -> impl Iterator<Item = usize> + use<> {
+        let line = |port: Port, server: Option<Server>| {
+            Some(self.sites * self.sites + port as usize * self.servers + server?.0)
+        };
+        let lines = match (from.server, to.server) {
+            _ if from.site != to.site => [Some(from.site * self.sites + to.site), None],
+            (Some(_), Some(_)) => [
+                line(Port::ToServers, from.server),
+                line(Port::FromServers, to.server),
+            ],
+            _ => [
+                line(Port::ToClients, from.server),
+                line(Port::FromClients, to.server),
+            ],
+        };
+        lines.into_iter().flatten()
     }
 
     /// Sends a message and returns the delay until it arrives.
     pub fn send(&mut self, from: Endpoint, to: Endpoint, bytes: u64, now: u64) -> u64 {
         let with_client = from.server.is_none() || to.server.is_none();
         let same_site = from.site == to.site;
-        let wan = from.site * self.sites + to.site;
-        let (link, line) = match (same_site, from.server) {
+        let link = match (same_site, with_client) {
             (false, _) => {
-                let link = self.wan[wan].expect("different sites have a link");
-                (link, Some(&mut self.wan_links[wan]))
+                self.wan[from.site * self.sites + to.site].expect("different sites have a link")
             }
-            (true, Some(server)) if with_client => {
-                (self.clients, Some(&mut self.client_links[server.0]))
-            }
-            (true, Some(server)) => (self.lan, Some(&mut self.lan_links[server.0])),
-            // Each client has its own link, which is otherwise idle.
-            (true, None) => (self.clients, None),
+            (true, true) => self.clients,
+            (true, false) => self.lan,
         };
         let packets = packets(&link, bytes);
         let wire_bytes = bytes + packets * HEADER_BYTES;
         let duration = transmission(&link, wire_bytes);
-        let sent_at = match line {
-            Some(line) => {
-                line.busy += duration;
-                let queued = line.free_at.saturating_sub(now);
-                line.backlog.on_arrival(queued, duration);
-                line.free_at = line.free_at.max(now) + duration;
-                line.free_at
-            }
-            None => now + duration,
-        };
+        let path = self.path(from, to);
+        let ends = path.map(|line| self.lines[line].occupy(duration, now));
+        let sent_at = ends.max().expect("one end is a server");
         let mut arrives = sent_at + ms(link.latency_ms);
         if !same_site && with_client {
             arrives += ms(self.clients.latency_ms);
@@ -137,6 +159,12 @@ impl Network {
             }
         }
         let acks = if link.packet_acks { packets } else { 0 };
+        if acks > 0 {
+            let duration = transmission(&link, acks * HEADER_BYTES);
+            for line in self.path(to, from) {
+                self.lines[line].occupy(duration, now);
+            }
+        }
         let traffic = match with_client {
             true => &mut self.with_clients,
             false => &mut self.between_servers,
@@ -155,8 +183,7 @@ impl Network {
 
     /// Returns the name and busy time of the busiest link.
     pub fn busiest(&self, scenario: &Scenario) -> (String, u64) {
-        let lines = self.wan_links.iter().chain(&self.lan_links);
-        let lines = lines.chain(&self.client_links).enumerate();
+        let lines = self.lines.iter().enumerate();
         let busiest = lines.max_by_key(|(_, line)| line.busy);
         let (index, line) = busiest.expect("there is a server");
         (name(scenario, index), line.busy)
@@ -164,8 +191,7 @@ impl Network {
 
     /// Ends the window of each link's backlog. Returns the trends that are not steady.
     pub fn end_windows(&mut self, scenario: &Scenario) -> Vec<(String, Trend)> {
-        let lines = self.wan_links.iter_mut().chain(&mut self.lan_links);
-        let lines = lines.chain(&mut self.client_links);
+        let lines = self.lines.iter_mut();
         let trends = lines.map(|line| line.backlog.end_window()).enumerate();
         let trends = trends.filter(|(_, trend)| *trend != Trend::Steady);
         trends
@@ -174,7 +200,7 @@ impl Network {
     }
 }
 
-/// Returns the name of a link. `index` counts the links between sites, then those to servers, then those to clients.
+/// Returns the name of the link to which a line belongs.
 fn name(scenario: &Scenario, index: usize) -> String {
     let sites = scenario.sites.len();
     let site = |site: usize| &scenario.sites[site].name;

@@ -1,0 +1,265 @@
+//! Checks two properties on random deployments: no resource carries more than its capacity, and better hardware never gives
+//! a clearly worse result.
+//!
+//! `FORECAST_CASES` sets the number of deployments for each property, and `FORECAST_FIRST_SEED` the seed of the first.
+
+#![allow(clippy::disallowed_methods)] // Tests may do I/O.
+
+use std::collections::BTreeMap;
+use understudy_forecast::dice::SeededRng;
+use understudy_forecast::scenario::{Kind, MachineSharing, Updates};
+use understudy_forecast::{Forecast, Placement, Scenario};
+
+/// The approximate number of transactions in one run.
+const TRANSACTIONS: u64 = 1_500;
+/// A result is clearly worse if it is worse by this factor.
+const CLEARLY: f64 = 1.25;
+
+/// Runs `check` for each seed, and fails with the faults that it returns.
+fn for_each_seed(cases: u64, check: impl Fn(&mut SeededRng) -> Option<String>) {
+    let number = |name: &str| Some(std::env::var(name).ok()?.parse::<u64>().expect(name));
+    let first = number("FORECAST_FIRST_SEED").unwrap_or(0);
+    let seeds = first..first + number("FORECAST_CASES").unwrap_or(cases);
+    let faults = Vec::from_iter(seeds.filter_map(|seed| {
+        let fault = check(&mut SeededRng::new(seed, 0_u64, 0))?;
+        Some(format!("seed {seed}: {fault}"))
+    }));
+    assert!(faults.is_empty(), "{}", faults.join("\n\n"));
+}
+
+/// A scenario as a map from dotted keys to values.
+#[derive(Clone, Default)]
+struct Deployment(BTreeMap<String, String>);
+
+impl Deployment {
+    fn set(&mut self, key: &str, value: impl std::fmt::Debug) {
+        self.0.insert(key.to_string(), format!("{value:?}"));
+    }
+
+    fn text(&self) -> String {
+        let lines = self.0.iter();
+        String::from_iter(lines.map(|(key, value)| format!("{key} = {value}\n")))
+    }
+
+    fn scenario(&self) -> Scenario {
+        let scenarios = Scenario::read("random", &self.text());
+        scenarios
+            .unwrap_or_else(|errors| panic!("{errors}\n{}", self.text()))
+            .remove(0)
+    }
+}
+
+/// The keys that describe hardware, each with a good value and the worst one. A deployment has a few keys far from the good
+/// value, so that every kind of resource is sometimes the bottleneck.
+const HARDWARE: &[(&str, f64, f64)] = &[
+    ("costs.turn_us", 5.0, 200.0),
+    ("costs.wake_us", 1.0, 200.0),
+    ("costs.message_us", 2.0, 200.0),
+    ("costs.operation_us", 1.0, 2_000.0),
+    ("costs.record_us", 5.0, 500.0),
+    ("costs.byte_ns", 0.5, 50.0),
+    ("costs.client_us", 5.0, 500.0),
+    ("costs.sync_ms", 0.05, 10.0),
+    ("costs.disk_mbyte", 2_000.0, 0.5),
+    ("costs.read_ms", 0.01, 3.0),
+    ("costs.write_ms", 0.001, 1.0),
+    ("link.lan.mbit", 10_000.0, 1.0),
+    ("link.lan.latency_ms", 0.02, 2.0),
+    ("link.clients.mbit", 10_000.0, 1.0),
+    ("link.clients.latency_ms", 0.02, 2.0),
+    ("link.wan.mbit", 10_000.0, 1.0),
+    ("link.wan.latency_ms", 0.2, 30.0),
+];
+
+/// Returns a deployment whose closed-loop clients send as fast as the servers respond.
+fn random(rng: &mut SeededRng) -> Deployment {
+    let mut it = Deployment::default();
+    let (mut servers, mut clients) = (0, 0);
+    for site in &["a", "b", "c"][..*rng.pick(&[1, 1, 2, 3])] {
+        let (count, each) = (rng.between(1, 4), *rng.pick(&[1, 4, 12]));
+        it.set(&format!("site.{site}.servers"), count);
+        it.set(&format!("site.{site}.clients"), each);
+        (servers, clients) = (servers + count, clients + count * each);
+    }
+    for (key, good, worst) in HARDWARE {
+        let badness = rng.fraction().powi(5);
+        it.set(key, good * (worst / good).powf(badness));
+    }
+    it.set("server.cores", rng.pick(&[1, 2, 2, 4, 8]));
+    it.set(
+        "server.shares_machine",
+        rng.pick(&["none", "none", "site", "all"]),
+    );
+    it.set("server.cache_objects", rng.pick(&[0, 100, 1_000, 1_000]));
+    let algorithm = *rng.pick(&[
+        "lazy",
+        "lazy",
+        "in_sync",
+        "in_sync",
+        "lazy_primary",
+        "eager_primary",
+    ]);
+    let operations = *rng.pick(&[1, 1, 2, 4]);
+    if algorithm == "in_sync" && operations > 1 {
+        it.set("load.across_shards", rng.pick(&[0.0, 0.3, 1.0]));
+    }
+    it.set("load.operations", operations);
+    it.set("load.every_ms", 0);
+    it.set("load.objects", 1_000);
+    it.set("load.shards", rng.pick(&[1, 2, 4, 10]));
+    it.set("load.reads", rng.pick(&[0.0, 0.0, 0.5, 0.9, 1.0]));
+    it.set("load.value_bytes", rng.pick(&[10, 500, 5_000]));
+    it.set("load.protocol", rng.pick(&["grpc", "http"]));
+    it.set("replication.algorithm", algorithm);
+    it.set("replication.copies", rng.between(1, servers.min(3)));
+    it.set("replication.primaries", rng.pick(&["spread", "a"]));
+    it.set("run.transactions", TRANSACTIONS.div_ceil(clients));
+    it
+}
+
+/// Returns the least time for which the completed transactions needed each resource, in seconds. Only the scenario and the
+/// counts of transactions go into it, and no account that the simulation keeps of its resources.
+fn demands(scenario: &Scenario, forecast: &Forecast) -> BTreeMap<String, f64> {
+    let (load, costs, placement) = (&scenario.load, &scenario.costs, Placement::new(scenario));
+    let sites = scenario.site_of_servers();
+    let mut demands = BTreeMap::<String, f64>::new();
+    let mut add = |resource: String, seconds: f64| *demands.entry(resource).or_default() += seconds;
+    let machine = |server: usize| match scenario.server.shares_machine {
+        MachineSharing::None => server,
+        MachineSharing::Site => sites[server],
+        MachineSharing::All => 0,
+    };
+    // An endpoint is a server, or with `true` the clients at its site.
+    let path = |(from, from_client): (usize, bool), (to, to_client): (usize, bool)| {
+        let (a, b) = (sites[from], sites[to]);
+        match (from_client, to_client) {
+            _ if a != b => vec![(
+                format!("link from site {a} to {b}"),
+                scenario.between(a, b).mbit,
+            )],
+            (true, _) => vec![(format!("link from clients to {to}"), scenario.clients.mbit)],
+            (_, true) => vec![(
+                format!("link from {from} to clients"),
+                scenario.clients.mbit,
+            )],
+            _ if from == to => Vec::new(),
+            _ => Vec::from(
+                [format!("link from {from}"), format!("link to {to}")]
+                    .map(|it| (it, scenario.lan.mbit)),
+            ),
+        }
+    };
+    let operations = load.operations as f64;
+    let is_eager = matches!(
+        scenario.replication.algorithm.kind,
+        Kind::InSync | Kind::EagerPrimary
+    );
+    for (site, times) in forecast.sites.iter().enumerate() {
+        let both = [&times.reads, &times.updates].into_iter().flatten();
+        let completed: f64 = both.map(|it| it.count as f64).sum();
+        let updates = times.updates.as_ref().map_or(0.0, |it| it.count as f64);
+        let first_server = sites.partition_point(|other| *other < site);
+        // The bytes that the site's clients have written and read in each shard.
+        let written = updates * operations * (1.0 - load.reads) / load.updates().max(1e-9);
+        let [written, read] = [written, (completed * operations - written).max(0.0)]
+            .map(|count| count * load.value_bytes as f64 / load.shards as f64);
+        for shard in placement.shards() {
+            let (primary, executed) = (
+                placement.primary(shard).0,
+                completed * operations / load.shards as f64,
+            );
+            let cpu = executed * costs.operation_us / 1e6;
+            add(
+                format!("processors {}", machine(primary)),
+                cpu / scenario.server.cores as f64,
+            );
+            add(format!("thread of shard {}", shard.0), cpu);
+            let (clients, server) = ((first_server, true), (primary, false));
+            let mut flows = Vec::new();
+            // Within a site, the links of a forwarded request depend on how far each client has got.
+            if scenario.replication.updates == Updates::Direct || sites[primary] != site {
+                flows.extend([
+                    (path(clients, server), written),
+                    (path(server, clients), read),
+                ]);
+            }
+            let replicas = placement.copies(shard);
+            for replica in &replicas[..if is_eager { replicas.len() } else { 1 }] {
+                add(
+                    format!("disk {}", machine(replica.0)),
+                    written / 1e6 / costs.disk_mbyte,
+                );
+                flows.push((path(server, (replica.0, false)), written));
+            }
+            for (links, bytes) in flows {
+                for (link, mbit) in links {
+                    add(link, bytes * 8.0 / 1e6 / mbit);
+                }
+            }
+        }
+    }
+    let machines = 1.0 + (0..sites.len()).map(machine).max().unwrap_or_default() as f64;
+    let cpu = forecast.cpu_us.values().sum::<f64>() / 1e6
+        * forecast.transactions_per_s
+        * forecast.seconds;
+    add(
+        "all processors".to_string(),
+        cpu / machines / scenario.server.cores as f64,
+    );
+    demands
+}
+
+#[test]
+fn no_resource_carries_more_than_its_capacity() {
+    for_each_seed(100, |rng| {
+        let mut deployment = random(rng);
+        // All work for the counted transactions then lies within the measured time.
+        deployment.set("run.warm_up", 0);
+        let scenario = deployment.scenario();
+        let forecast = scenario.sample();
+        let demands = demands(&scenario, &forecast).into_iter();
+        let (resource, seconds) = demands.max_by(|a, b| a.1.total_cmp(&b.1))?;
+        // The shares of the shards and of the writes are random.
+        let load = &scenario.load;
+        let rarest = TRANSACTIONS as f64 / load.shards as f64
+            * if load.reads < 1.0 {
+                1.0 - load.reads
+            } else {
+                1.0
+            };
+        let load = seconds / forecast.seconds;
+        (load > 1.02 + 3.0 / rarest.sqrt()).then(|| {
+            format!(
+                "{resource} carries {load:.2} times its capacity in\n{}",
+                deployment.text()
+            )
+        })
+    });
+}
+
+#[test]
+fn better_hardware_is_never_clearly_worse() {
+    for_each_seed(30, |rng| {
+        let deployment = random(rng);
+        let before = deployment.scenario().sample();
+        let mut improvements = vec![("server.cores", 2.0), ("server.cache_objects", 4.0)];
+        for _ in 0..3 {
+            let ((key, good, worst), factor) = (rng.pick(HARDWARE), *rng.pick(&[1.5, 3.0, 10.0]));
+            improvements.push((*key, if good > worst { factor } else { 1.0 / factor }));
+        }
+        improvements.into_iter().find_map(|(key, factor)| {
+            let (mut better, old) = (deployment.clone(), &deployment.0[key]);
+            let new = old.parse::<f64>().expect("it is a number") * factor;
+            better.0.insert(key.to_string(), new.to_string());
+            let after = better.scenario().sample();
+            // Clients without a pause have the mean response time that their throughput implies.
+            let (from, to) = (before.transactions_per_s, after.transactions_per_s);
+            (to * CLEARLY < from).then(|| {
+                format!(
+                    "{key} = {new} lowers the throughput from {from:.0} to {to:.0} in\n{}",
+                    deployment.text()
+                )
+            })
+        })
+    });
+}
