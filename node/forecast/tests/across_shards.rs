@@ -56,6 +56,9 @@ fn a_read_across_shards_needs_the_primaries_but_no_commit() {
     let forecast = in_sync(TWO_SHARDS, load, "reads_at = \"any\"").sample();
     // One round trip locks the other shard, and one confirms that the locks were held.
     assert_near(forecast.reads.expect("reads").mean_ms, 40.0);
+    let load = format!("{load}\nreads_across_shards = 0");
+    let forecast = in_sync(TWO_SHARDS, &load, "").sample();
+    assert!(forecast.reads.expect("reads").mean_ms < 5.0);
 }
 
 #[test]

@@ -45,7 +45,7 @@ impl Objects {
         // The operations of one transaction should rarely share a key.
         let per_shard = (wanted / load.shards).max(8 * load.operations - 7);
         let shared = load.objects.min(per_shard * load.shards);
-        let (keys, tags) = match load.across_shards > 0.0 {
+        let (keys, tags) = match load.spans_shards() {
             true => (load.objects, tags(load.shards as u32)),
             false => (shared, vec![String::new(); load.shards as usize]),
         };

@@ -96,8 +96,9 @@ pub struct Load {
     pub arrivals: Arrivals,
     pub protocol: Protocol,
     pub operations: u64,
-    /// The share of transactions whose operations choose their objects in any shard.
+    /// The shares of the updates and of the read-only transactions whose operations choose their objects in any shard.
     pub across_shards: f64,
+    pub reads_across_shards: f64,
     /// True if the objects are counters. An update then tests the first counter that it writes, and adds to each.
     pub counters: bool,
     /// The fraction of operations that are reads.
@@ -116,6 +117,11 @@ pub struct Load {
 }
 
 impl Load {
+    /// Returns whether a transaction may have objects in several shards.
+    pub fn spans_shards(&self) -> bool {
+        self.across_shards > 0.0 || self.reads_across_shards > 0.0
+    }
+
     /// Returns the number of writes in each transaction if `same_mix` is set.
     pub fn fixed_writes(&self) -> usize {
         (self.operations as f64 * (1.0 - self.reads)).round() as usize

@@ -249,12 +249,14 @@ fn load(table: Section<'_, '_>, sites: &[Site]) -> Load {
         Some(_) => Arrivals::Open,
         None => Arrivals::Closed,
     };
+    let across_shards = table.number("across_shards", part.clone(), 0.0);
     let mut load = Load {
         every_ms: table.number("every_ms", 0.0..=86_400_000.0, 1_000.0),
         arrivals: table.choice("arrivals", ARRIVALS, arrivals),
         protocol: table.choice("protocol", PROTOCOLS, Protocol::Grpc),
         operations: table.count("operations", 1..=OPS_PER_REQUEST_MAX as u64, 1),
-        across_shards: table.number("across_shards", part.clone(), 0.0),
+        across_shards,
+        reads_across_shards: table.number("reads_across_shards", part.clone(), across_shards),
         counters: table.flag("counters", false),
         reads: table.number("reads", part.clone(), 0.8),
         same_mix: table.flag("same_mix", false),
@@ -305,7 +307,7 @@ fn load(table: Section<'_, '_>, sites: &[Site]) -> Load {
     if load.operations * load.value_bytes > REQUEST_BYTES_MAX as u64 {
         table.error("value_bytes", "a transaction may write 4 MiB at most");
     }
-    if load.across_shards > 0.0 {
+    if load.spans_shards() {
         check_across_shards(&table, &load);
     }
     table.finish();

@@ -61,7 +61,7 @@ pub fn replication(table: Section<'_, '_>, sites: &[Site], load: &Load) -> Repli
         placement: placement(&table, sites, copies),
         forward: table.choice("forward", FORWARD, usual_forward),
         min_in_sync: table.count("min_in_sync", counts, usual.min_in_sync.into()),
-        transactions: load.across_shards > 0.0,
+        transactions: load.spans_shards(),
         lazy_between_sites: table.flag("lazy_between_sites", false),
         wait_for: table.count("wait_for", 0..=u64::from(COPIES_MAX) - 1, 0),
         reads_at: table.choice("reads_at", READS_AT, ReadsAt::Primary),

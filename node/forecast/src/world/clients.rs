@@ -114,7 +114,6 @@ impl Clients {
             fits if fits < objects => fits as u32,
             _ => shard as u32,
         };
-        let is_across = load.across_shards > 0.0 && rng.fraction() < load.across_shards;
         let count = load.operations as usize;
         let fixed_writes = load.fixed_writes();
         let mut operations = Vec::with_capacity(count);
@@ -127,21 +126,27 @@ impl Clients {
                 true => index < fixed_writes,
                 false => rng.fraction() >= load.reads,
             };
-            let object = match is_across && index > 0 {
-                true => object as u32,
-                false => in_shard(object),
-            };
             operations.push(Operation {
-                object,
-                shard: Shard(object as usize % shards),
+                object: object as u32,
+                shard: Shard(object % shards),
                 writes,
             });
+        }
+        let writes = operations.iter().filter(|each| each.writes).count() as u64;
+        let across = match writes {
+            0 => load.reads_across_shards,
+            _ => load.across_shards,
+        };
+        let is_across = across > 0.0 && rng.fraction() < across;
+        for operation in &mut operations[..if is_across { 1 } else { count }] {
+            operation.object = in_shard(operation.object as usize);
+            operation.shard = Shard(shard);
         }
         Transaction {
             sequence: *sequence,
             client,
             shard: Shard(shard),
-            writes: operations.iter().filter(|each| each.writes).count() as u64,
+            writes,
             operations,
             sent: now,
             entry_server: Cell::new(*server),

@@ -14,7 +14,7 @@ const MESSAGE_BYTES: u64 = 60;
 const OPERATION_BYTES: u64 = 30;
 /// The further size of HTTP's headers and of JSON: in a request, in a response, and for each operation in either.
 const HTTP_REQUEST_BYTES: u64 = 100;
-const HTTP_RESPONSE_BYTES: u64 = 250;
+const HTTP_RESPONSE_BYTES: u64 = 300;
 const HTTP_OPERATION_BYTES: u64 = 20;
 
 #[derive(Debug)]

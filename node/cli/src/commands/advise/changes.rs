@@ -1,11 +1,14 @@
 //! Generates the alternative settings that `advise` evaluates, each with the command that applies it. Replicas are
-//! placed as the managers would place them.
+//! placed as the managers would place them, and the managers' own tables decide which changes are allowed.
 
 use super::model::Layout;
 use super::observed::Observed;
 use understudy_client::proto::shell::{namespace_command, quote};
 use understudy_client::v1::NamespacePolicy;
 use understudy_client::v1::namespace_policy::{Forward, Mode};
+use understudy_proto::{ClientId, RequestId, Revision, Sequence};
+use understudy_protocol::tables::{Command, Envelope, NamespaceSettings, Tables};
+use understudy_wire::tables::{namespace_change, namespace_settings};
 
 /// An alternative to the current settings.
 #[derive(Clone, Debug)]
@@ -30,14 +33,13 @@ pub fn current_layout(observed: &Observed) -> Layout {
 }
 
 pub fn alternatives(observed: &Observed) -> Vec<Change> {
-    let current = current_layout(observed);
-    let alter = |flags: &str| namespace_command("alter", &observed.namespace, flags);
+    let (current, unchanged) = (current_layout(observed), NamespacePolicy::default);
     let mut changes = Vec::new();
-    let mut add = |what: String, command: String, note: &'static str, copies: Layout| {
-        if copies != current {
+    let mut add = |what: String, policy: NamespacePolicy, note: &'static str, copies: Layout| {
+        if copies != current && is_accepted(observed, &policy) {
             changes.push(Change {
                 what,
-                command,
+                command: namespace_command("alter", &observed.namespace, &flags(&policy)),
                 note,
                 copies,
             });
@@ -49,38 +51,39 @@ pub fn alternatives(observed: &Observed) -> Vec<Change> {
         let copies = with_primaries_at(observed, &current, site);
         let what = "primaries near those who write".to_string();
         let note = "moves them within some minutes, and again when the writers move";
-        add(what, alter("--primary-near-writers"), note, copies);
+        let policy = NamespacePolicy {
+            primary_near_writers: Some(true),
+            ..unchanged()
+        };
+        add(what, policy, note, copies);
     }
     let configured = observed.policy.copies as usize;
     for sites in site_sets(observed.sites.len()) {
         let Some(copies) = with_replicas(observed, &current, configured, &sites) else {
             continue;
         };
-        let names: Vec<&str> = sites
-            .iter()
-            .map(|site| observed.sites[*site].as_str())
-            .collect();
-        if names
+        let sites = Vec::from_iter(sites.iter().map(|site| observed.sites[*site].clone()));
+        // The flag cannot name such a site.
+        if sites
             .iter()
             .any(|name| name.is_empty() || name.contains(','))
         {
             continue;
         }
-        let what = format!("copies only in {}", names.join(", "));
-        let command = alter(&format!("--sites {}", quote(&names.join(","))));
+        let what = format!("copies only in {}", sites.join(", "));
+        let policy = NamespacePolicy {
+            sites,
+            ..unchanged()
+        };
         add(
             what,
-            command,
+            policy,
             "the other sites have no copy any more",
             copies,
         );
     }
     let allowed = allowed_sites(observed);
-    let count_min = match current.in_sync {
-        true => observed.policy.min_in_sync.max(2) as usize,
-        false => 2,
-    };
-    for count in count_min..=COPIES_MAX {
+    for count in 2..=COPIES_MAX {
         let Some(copies) = with_replicas(observed, &current, count, &allowed) else {
             continue;
         };
@@ -88,45 +91,106 @@ pub fn alternatives(observed: &Observed) -> Vec<Change> {
             true => "fewer copies survive fewer failures",
             false => "",
         };
-        add(
-            format!("{count} copies"),
-            alter(&format!("--copies {count}")),
-            note,
-            copies,
-        );
+        let policy = NamespacePolicy {
+            copies: count as u32,
+            ..unchanged()
+        };
+        add(format!("{count} copies"), policy, note, copies);
     }
-    for forward in ["components", "operation", "object"] {
+    for format in [Forward::Components, Forward::Operation, Forward::Object] {
+        let forward = name_of(format);
         let copies = Layout {
             forward,
             ..current.clone()
         };
-        let what = format!("{forward} sent to the copies");
-        add(what, alter(&format!("--forward {forward}")), "", copies);
-    }
-    if let Some((mode, flags, note)) = other_mode(&observed.policy) {
-        let copies = Layout {
-            in_sync: !current.in_sync,
-            ..current.clone()
+        let policy = NamespacePolicy {
+            forward: format.into(),
+            ..unchanged()
         };
-        add(format!("mode {mode}"), alter(&flags), note, copies);
+        add(format!("{forward} sent to the copies"), policy, "", copies);
     }
+    let (policy, note) = other_mode(&observed.policy);
+    let copies = Layout {
+        in_sync: !current.in_sync,
+        ..current.clone()
+    };
+    add(
+        format!("mode {}", mode_name(policy.mode())),
+        policy,
+        note,
+        copies,
+    );
     changes
 }
 
-/// Returns the other mode, the flags that change to it, and the side effects. Returns `None` if the mode is final.
-fn other_mode(policy: &NamespacePolicy) -> Option<(&'static str, String, &'static str)> {
+/// Returns the change to the other mode, and its side effects.
+fn other_mode(policy: &NamespacePolicy) -> (NamespacePolicy, &'static str) {
     let (mode, note) = match (policy.mode(), policy.shards) {
-        (Mode::InSync, 1) => return None,
-        (Mode::InSync, _) => ("lazy", "the newest updates are on one disk only"),
-        (_, 1) => ("in_sync", "with one shard, this cannot be undone"),
-        _ => ("in_sync", ""),
+        (Mode::InSync, _) => (Mode::Lazy, "the newest updates are on one disk only"),
+        (_, 1) => (Mode::InSync, "with one shard, this cannot be undone"),
+        _ => (Mode::InSync, ""),
     };
-    // Lazy namespaces also store `min_in_sync`, and there it may exceed the number of replicas.
-    let flags = match policy.min_in_sync > policy.copies {
-        true => format!("--mode {mode} --min-in-sync {}", policy.copies),
-        false => format!("--mode {mode}"),
+    let change = NamespacePolicy {
+        mode: mode.into(),
+        // Lazy namespaces also store `min_in_sync`, and there it may exceed the number of replicas.
+        min_in_sync: u32::from(policy.min_in_sync > policy.copies) * policy.copies,
+        ..NamespacePolicy::default()
     };
-    Some((mode, flags, note))
+    (change, note)
+}
+
+/// Returns whether the managers would accept the change. It is tried on tables that have only this namespace.
+fn is_accepted(observed: &Observed, change: &NamespacePolicy) -> bool {
+    let commands = [
+        Command::RaiseFeatureLevel {
+            to: observed.feature_level,
+            membership: Revision::ZERO,
+        },
+        Command::CreateNamespace {
+            name: observed.namespace.clone(),
+            shards: observed.policy.shards,
+            settings: namespace_settings(&observed.policy, NamespaceSettings::default()),
+        },
+        Command::ChangeNamespace {
+            name: observed.namespace.clone(),
+            change: namespace_change(change),
+        },
+    ];
+    let (mut tables, mut is_accepted) = (Tables::default(), false);
+    for (index, command) in (1..).zip(commands) {
+        let id = RequestId {
+            client: ClientId(1),
+            sequence: Sequence(index),
+        };
+        is_accepted = tables
+            .apply(index, &Envelope { id, command })
+            .response
+            .is_ok();
+    }
+    is_accepted
+}
+
+/// Returns the flags of `namespace alter` for the fields that the alternatives set.
+fn flags(change: &NamespacePolicy) -> String {
+    let (mode, forward) = (change.mode(), change.forward());
+    let flags = [
+        change
+            .primary_near_writers()
+            .then(|| "--primary-near-writers".to_string()),
+        (!change.sites.is_empty()).then(|| format!("--sites {}", quote(&change.sites.join(",")))),
+        (change.copies > 0).then(|| format!("--copies {}", change.copies)),
+        (forward != Forward::Unspecified).then(|| format!("--forward {}", name_of(forward))),
+        (mode != Mode::Unspecified).then(|| format!("--mode {}", mode_name(mode))),
+        (change.min_in_sync > 0).then(|| format!("--min-in-sync {}", change.min_in_sync)),
+    ];
+    Vec::from_iter(flags.into_iter().flatten()).join(" ")
+}
+
+fn mode_name(mode: Mode) -> &'static str {
+    match mode {
+        Mode::Unspecified | Mode::Lazy => "lazy",
+        Mode::InSync => "in_sync",
+    }
 }
 
 fn name_of(forward: Forward) -> &'static str {
@@ -243,6 +307,7 @@ fn with_replicas(
 mod tests {
     use super::super::observed::tests::observed;
     use super::*;
+    use understudy_protocol::features::FeatureLevel;
 
     #[test]
     fn each_change_has_its_command_and_leaves_the_number_of_replicas() {
@@ -278,13 +343,36 @@ mod tests {
     }
 
     #[test]
-    fn only_a_change_of_mode_that_the_managers_accept_is_advised() {
-        let mut policy = observed().policy;
-        policy.min_in_sync = 4;
-        let (_, flags, _) = other_mode(&policy).unwrap();
-        assert_eq!(flags, "--mode in_sync --min-in-sync 3");
-        policy.set_mode(Mode::InSync);
-        policy.shards = 1;
-        assert_eq!(other_mode(&policy), None);
+    fn only_changes_that_the_managers_accept_are_alternatives() {
+        let offers = |change: fn(&mut Observed), flags: &str| {
+            let mut observed = observed();
+            observed.policy.set_mode(Mode::InSync);
+            change(&mut observed);
+            let changes = alternatives(&observed);
+            changes.iter().any(|it| it.command.ends_with(flags))
+        };
+        assert!(offers(|_| {}, "--mode lazy") && offers(|_| {}, "--copies 2"));
+        assert!(!offers(
+            |it| it.policy.transactions = Some(true),
+            "--mode lazy"
+        ));
+        assert!(offers(
+            |it| it.policy.transactions = Some(true),
+            "--copies 2"
+        ));
+        assert!(!offers(|it| it.policy.shards = 1, "--mode lazy"));
+        assert!(!offers(
+            |it| it.feature_level = FeatureLevel::RELEASED,
+            "--mode lazy"
+        ));
+        assert!(!offers(|it| it.policy.min_in_sync = 3, "--copies 2"));
+        let lazy_with_high_minimum = |it: &mut Observed| {
+            it.policy.set_mode(Mode::Lazy);
+            it.policy.min_in_sync = 4;
+        };
+        assert!(offers(
+            lazy_with_high_minimum,
+            "--mode in_sync --min-in-sync 3"
+        ));
     }
 }

@@ -2,11 +2,12 @@
 //! alternative settings, and prints the commands that would make it faster.
 //!
 //! The command changes nothing. If the forecast for the current settings disagrees with the measurements, it reports
-//! that and gives no advice.
+//! that, names the traffic that the model lacks, and gives no advice.
 
 mod changes;
 mod model;
 mod observed;
+mod traffic;
 
 use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult, Exit};
@@ -18,7 +19,9 @@ use observed::{Observed, observe};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use understudy_forecast::result::{Response, number};
+use traffic::Lack;
+use understudy_client::v1::SiteUsage;
+use understudy_forecast::result::{Response, SiteResponse, number};
 use understudy_forecast::scenario::Costs;
 use understudy_forecast::{Forecast, Scenario};
 use understudy_runtime::machine::Machine;
@@ -56,10 +59,13 @@ pub async fn run(args: Args) -> CommandResult {
     let costs = read_costs(args.costs.as_deref())?;
     let context = args.client.connect().await?;
     let observed = observe(&context, Duration::from_secs(args.seconds)).await?;
-    let usage = observed.usage_from(None);
-    let requests = usage.reads + usage.updates;
+    for lack in observed.lacks() {
+        note!("note: the model lacks {}", lack.what);
+    }
+    let requests = observed.requests();
     if requests < REQUESTS_MIN {
-        let why = format!("{requests} requests came in {:.0} s", observed.seconds);
+        let seconds = observed.seconds;
+        let why = format!("{requests} requests that the model has came in {seconds:.0} s");
         let todo = "watch it for longer with --for, or while it is used";
         return Err(CommandError::new(
             Exit::Failed,
@@ -118,8 +124,12 @@ fn read_costs(path: Option<&Path>) -> Result<Costs, CommandError> {
 struct Advice {
     namespace: String,
     seconds: f64,
-    /// The mean update latency as seen by clients.
-    measured_ms: Option<f64>,
+    /// The mean latencies as seen by clients.
+    measured_read_ms: Option<f64>,
+    measured_update_ms: Option<f64>,
+    lacks: Vec<Lack>,
+    /// True if transactions spanned shards, and so took locks.
+    has_locks: bool,
     copies: Layout,
     /// The forecast for the current settings.
     current: Forecast,
@@ -142,7 +152,7 @@ fn advise(observed: Observed, costs: Costs, measured_costs: bool) -> Result<Advi
         sync_ms: sync_ms(&observed).unwrap_or(costs.sync_ms),
         ..costs
     };
-    let mut current = forecast(&[scenario(&observed, &costs, &copies)])?.remove(0);
+    let mut current = forecast(&observed, &[scenario(&observed, &costs, &copies)])?.remove(0);
     if !measured_costs && let Some(factor) = cpu_factor(&observed, &current) {
         for cost in [
             &mut costs.turn_us,
@@ -153,13 +163,15 @@ fn advise(observed: Observed, costs: Costs, measured_costs: bool) -> Result<Advi
         ] {
             *cost *= factor;
         }
-        current = forecast(&[scenario(&observed, &costs, &copies)])?.remove(0);
+        current = forecast(&observed, &[scenario(&observed, &costs, &copies)])?.remove(0);
     }
-    let measured_ms = observed.update_ms();
     let mut advice = Advice {
         namespace: observed.namespace.clone(),
         seconds: observed.seconds,
-        measured_ms,
+        measured_read_ms: observed.read_ms(),
+        measured_update_ms: observed.update_ms(),
+        lacks: observed.lacks(),
+        has_locks: observed.traffic(|it| it.updates_across_shards + it.reads_across_shards) > 0,
         scenario: scenario(&observed, &costs, &copies),
         options: Vec::new(),
         copies,
@@ -172,7 +184,7 @@ fn advise(observed: Observed, costs: Costs, measured_costs: bool) -> Result<Advi
     let texts = changes
         .iter()
         .map(|change| scenario(&observed, &costs, &change.copies));
-    let forecasts = forecast(&texts.collect::<Vec<_>>())?;
+    let forecasts = forecast(&observed, &texts.collect::<Vec<_>>())?;
     let all = changes.into_iter().zip(forecasts);
     let better = all.filter_map(|(change, forecast)| advice.compare(change, forecast));
     let mut options: Vec<Choice> = better.collect();
@@ -200,7 +212,7 @@ fn cpu_factor(observed: &Observed, current: &Forecast) -> Option<f64> {
     (busy >= BUSY_MIN).then(|| factor.clamp(0.1, 20.0))
 }
 
-fn forecast(texts: &[String]) -> Result<Vec<Forecast>, CommandError> {
+fn forecast(observed: &Observed, texts: &[String]) -> Result<Vec<Forecast>, CommandError> {
     let mut scenarios = Vec::new();
     for text in texts {
         let read = Scenario::read("the namespace", text).map_err(|errors| {
@@ -210,7 +222,42 @@ fn forecast(texts: &[String]) -> Result<Vec<Forecast>, CommandError> {
         scenarios.extend(read);
     }
     let cores = Machine::current().processors();
-    Ok(compute(&scenarios, cores))
+    let mut forecasts = compute(&scenarios, cores);
+    for Forecast {
+        reads,
+        updates,
+        sites,
+        ..
+    } in &mut forecasts
+    {
+        let usage = (0..sites.len()).map(|site| observed.usage_from(Some(site)));
+        let sites = Vec::from_iter(sites.iter().zip(usage));
+        weigh(reads, &sites, |site, usage| {
+            (site.reads.clone(), usage.reads)
+        });
+        weigh(updates, &sites, |site, usage| {
+            (site.updates.clone(), usage.updates)
+        });
+    }
+    Ok(forecasts)
+}
+
+/// Recomputes a mean with each site's observed number of such requests, because a scenario gives all sites the same share
+/// of reads. Keeps the mean if the forecast has no sample for one of these sites.
+fn weigh(
+    all: &mut Option<Response>,
+    sites: &[(&SiteResponse, SiteUsage)],
+    select: fn(&SiteResponse, &SiteUsage) -> (Option<Response>, u64),
+) {
+    let sites = sites.iter().map(|(site, usage)| select(site, usage));
+    let sites = sites.filter(|(_, count)| *count > 0);
+    let count: u64 = sites.clone().map(|(_, count)| count).sum();
+    let sum: Option<f64> = sites
+        .map(|(times, count)| Some(times?.mean_ms * count as f64))
+        .sum();
+    if let (Some(all), Some(sum), 1..) = (all, sum, count) {
+        all.mean_ms = sum / count as f64;
+    }
 }
 
 /// Returns the mean latency over reads and updates, and its uncertainty.
@@ -230,29 +277,48 @@ fn mean_ms(forecast: &Forecast) -> (f64, f64) {
 }
 
 impl Advice {
-    fn update_ms(&self) -> Option<f64> {
-        Some(self.current.updates.as_ref()?.mean_ms)
+    /// Returns the kind, the measured time and the forecast time of updates and of reads, where both times are known.
+    fn checks(&self) -> impl Iterator<Item = (&'static str, f64, f64)> {
+        let both = [
+            ("updates", self.measured_update_ms, &self.current.updates),
+            ("reads", self.measured_read_ms, &self.current.reads),
+        ];
+        both.into_iter()
+            .filter_map(|(kind, measured, times)| Some((kind, measured?, times.as_ref()?.mean_ms)))
     }
 
     /// Returns an error if the forecast for the current settings disagrees with the measurements.
     fn mismatch(&self) -> Option<CommandError> {
-        let why = match (&self.current.overloaded, self.measured_ms, self.update_ms()) {
-            (Some(overload), ..) => format!(
+        let lacks = self.lacks.iter().filter(|lack| lack.matters);
+        let mut lacks = Vec::from_iter(lacks.map(|lack| lack.what.as_str()));
+        let why = match &self.current.overloaded {
+            Some(overload) => format!(
                 "by the forecast {} cannot carry this load",
                 overload.resource
             ),
-            (None, Some(measured), Some(forecast)) => {
-                let error_ms = (measured - forecast).abs();
-                if error_ms <= (ERROR_MAX * measured).max(ERROR_TOLERATED_MS) {
-                    return None;
+            None => {
+                let (kind, measured, forecast) =
+                    self.checks().find(|(_, measured, forecast)| {
+                        (measured - forecast).abs() > (ERROR_MAX * measured).max(ERROR_TOLERATED_MS)
+                    })?;
+                if self.has_locks && measured > forecast {
+                    lacks.push("any popular keys, for whose locks transactions across shards wait");
                 }
                 let (measured, forecast) = (number(measured), number(forecast));
-                format!("updates take {measured} ms on average, and {forecast} ms by the forecast")
+                format!("{kind} take {measured} ms on average, and {forecast} ms by the forecast")
             }
-            _ => return None,
+        };
+        let (why, todo) = match lacks.is_empty() {
+            true => (
+                why,
+                "measure what a machine like the nodes' takes with `understudy bench costs`, and name the file with --costs",
+            ),
+            false => (
+                format!("{why}; the model lacks {}", lacks.join("; ")),
+                "run this again without that traffic, or save the model with --scenario and adjust it for `understudy forecast`",
+            ),
         };
         let what = "the forecast of the present set-up is off, so nothing is advised";
-        let todo = "measure what a machine like the nodes' takes with `understudy bench costs`, and name the file with --costs";
         Some(CommandError::new(Exit::Failed, what, why, todo))
     }
 
@@ -263,10 +329,11 @@ impl Advice {
         }
         let ((now_ms, now_within), (new_ms, new_within)) =
             (mean_ms(&self.current), mean_ms(&changed));
-        let error = match (self.measured_ms, self.update_ms()) {
-            (Some(measured), Some(forecast)) => (measured - forecast).abs() / measured,
-            _ => UNCERTAINTY_MIN,
-        };
+        // The relative error of the slowest kind of request matters most for the mean.
+        let slowest = self.checks().max_by(|a, b| a.1.total_cmp(&b.1));
+        let error = slowest.map_or(0.0, |(_, measured, forecast)| {
+            (measured - forecast).abs() / measured
+        });
         let gain_ms = now_ms - new_ms;
         let within_ms =
             error.max(UNCERTAINTY_MIN) * (gain_ms.abs() + new_ms) + now_within + new_within;
@@ -295,11 +362,13 @@ impl Advice {
             document
         });
         let mut present = summary_json(&self.current);
-        present["measured_update_ms"] = json!(self.measured_ms);
+        present["measured_update_ms"] = json!(self.measured_update_ms);
+        present["measured_read_ms"] = json!(self.measured_read_ms);
         json!({
             "namespace": self.namespace,
             "seconds": self.seconds,
             "present": present,
+            "not_modelled": Vec::from_iter(self.lacks.iter().map(|lack| &lack.what)),
             "advice": options.collect::<Vec<_>>(),
         })
     }
@@ -354,7 +423,19 @@ fn summary_json(forecast: &Forecast) -> Value {
 #[cfg(test)]
 mod tests {
     use super::observed::tests::observed;
+    use super::traffic::tests::operation;
     use super::*;
+    use understudy_client::v1::TrafficUsage;
+    use understudy_client::v1::namespace_policy::Mode;
+    use understudy_forecast::scenario::{Protocol, Updates};
+
+    fn advice_for(observed: Observed) -> Advice {
+        advise(observed, read_costs(None).unwrap(), false).unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    fn traffic(observed: &mut Observed, node: usize) -> &mut TrafficUsage {
+        observed.nodes[node].traffic.as_mut().unwrap()
+    }
 
     #[test]
     fn primaries_far_from_the_writers_are_advised_to_follow_them() {
@@ -395,6 +476,85 @@ mod tests {
         let advice = advise(observed, costs, false).unwrap_or_else(|error| panic!("{error}"));
         let off = advice.mismatch().expect("it is off").to_string();
         assert!(off.contains("updates take 74.2 ms on average"), "{off}");
-        assert!(advice.options.is_empty());
+        assert!(off.contains("bench costs") && advice.options.is_empty());
+    }
+
+    #[test]
+    fn slow_reads_are_blamed_on_the_traffic_that_the_model_lacks() {
+        let mut observed = observed();
+        traffic(&mut observed, 0).operations = vec![
+            operation("get", 3_000, 90_000_000),
+            operation("scan", 500, 0),
+        ];
+        let off = advice_for(observed)
+            .mismatch()
+            .expect("it is off")
+            .to_string();
+        assert!(off.contains("reads take 70.2 ms on average"), "{off}");
+        assert!(
+            off.contains("500 scans") && !off.contains("bench costs"),
+            "{off}"
+        );
+    }
+
+    #[test]
+    fn sites_may_have_different_shares_of_reads() {
+        let mut observed = observed();
+        let usage = &mut observed.nodes[0].usage;
+        let far = usage.get_mut(&2).unwrap();
+        let near = SiteUsage {
+            reads: std::mem::take(&mut far.reads),
+            keys: std::mem::take(&mut far.keys),
+            ..SiteUsage::default()
+        };
+        usage.insert(0, near);
+        traffic(&mut observed, 0).operations = vec![operation("get", 3_000, 150_000)];
+        assert_eq!(advice_for(observed).mismatch(), None);
+    }
+
+    #[test]
+    fn transfers_across_shards_and_forwarded_http_requests_are_modelled() {
+        let mut observed = observed();
+        observed.policy.set_mode(Mode::InSync);
+        observed.policy.transactions = Some(true);
+        traffic(&mut observed, 0).updates_across_shards = 2_813;
+        *traffic(&mut observed, 1) = TrafficUsage {
+            operations: vec![
+                operation("get", 3_000, 121_000_000),
+                operation("txn", 3_000, 0),
+            ],
+            http_requests: 6_000,
+            forwarded_requests: 6_000,
+            ..TrafficUsage::default()
+        };
+        // Each of the two commits waits for the far replica.
+        observed.nodes[0].update_us = 3_000 * 82_000;
+        let advice = advice_for(observed.clone());
+        assert_eq!(advice.mismatch(), None);
+        assert!(advice.lacks.is_empty());
+        let scenario = Scenario::read("advise", &advice.scenario)
+            .unwrap()
+            .remove(0);
+        assert_eq!(
+            (scenario.load.protocol, scenario.replication.updates),
+            (Protocol::Http, Updates::Forward)
+        );
+        assert_eq!(
+            (
+                scenario.load.across_shards,
+                scenario.load.reads_across_shards
+            ),
+            (1.0, 0.0)
+        );
+
+        observed.nodes[0].update_us *= 3;
+        let off = advice_for(observed)
+            .mismatch()
+            .expect("it is off")
+            .to_string();
+        assert!(
+            off.contains("popular keys") && !off.contains("bench costs"),
+            "{off}"
+        );
     }
 }

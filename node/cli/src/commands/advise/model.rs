@@ -2,6 +2,7 @@
 
 use super::observed::Observed;
 use std::fmt::Write;
+use understudy_client::proto::limits::TRANSACTION_BYTES_MAX;
 use understudy_forecast::scenario::Costs;
 
 /// The replication settings and replica placement, which the advice may change.
@@ -42,15 +43,10 @@ fn write_scenario(
     for (site, name) in observed.sites.iter().enumerate() {
         let usage = observed.usage_from(Some(site));
         let share = (usage.reads + usage.updates) as f64 / requests;
-        let site_clients = (share * CLIENTS).ceil() as usize;
-        clients += site_clients;
-        let servers = observed
-            .nodes
-            .iter()
-            .filter(|node| node.site == site)
-            .count();
-        let per_server = (0..servers).map(|server| (site_clients + server) / servers);
-        let per_server: Vec<String> = per_server.map(|count| count.to_string()).collect();
+        let per_server = clients_per_server(observed, site, (share * CLIENTS).ceil() as u64);
+        clients += per_server.iter().sum::<u64>();
+        let servers = per_server.len();
+        let per_server: Vec<String> = per_server.iter().map(u64::to_string).collect();
         writeln!(text, "[site.s{site}] # {}", printable(name))?;
         writeln!(
             text,
@@ -77,11 +73,25 @@ fn write_scenario(
 
     let per_second = (requests / observed.seconds).max(PER_SECOND_MIN);
     let operations = ((all.keys + all.operations) as f64 / requests).round();
-    let operations = operations.clamp(1.0, 1_000.0);
+    let across = [
+        (
+            "across_shards",
+            observed.traffic(|it| it.updates_across_shards),
+            all.updates,
+        ),
+        (
+            "reads_across_shards",
+            observed.traffic(|it| it.reads_across_shards),
+            all.reads,
+        ),
+    ];
+    let spans_shards = across.iter().any(|(_, spanning, _)| *spanning > 0);
+    let operations = operations.clamp(if spans_shards { 2.0 } else { 1.0 }, 1_000.0);
     // A transaction is read-only only if all of its operations are reads.
     let reads = (all.reads as f64 / requests).powf(1.0 / operations);
     let value = (all.written_bytes / all.writes.max(1)).clamp(1, 1 << 20);
-    let value = value.min((4 << 20) / operations as u64);
+    // A request's limit has to leave space for the keys.
+    let value = value.min(TRANSACTION_BYTES_MAX as u64 / operations as u64 - 100);
     let shards = sample(&replicas.shards);
     writeln!(
         text,
@@ -89,6 +99,15 @@ fn write_scenario(
         1e3 * clients as f64 / per_second,
         shards.len(),
     )?;
+    if observed.is_http() {
+        writeln!(text, "protocol = \"http\"")?;
+    }
+    // Objects that are chosen in any shard may still all be in one.
+    let spread = 1.0 - (shards.len() as f64).powf(1.0 - operations);
+    for (key, spanning, count) in across.into_iter().filter(|_| spans_shards) {
+        let share = spanning as f64 / count.max(1) as f64 / spread;
+        writeln!(text, "{key} = {:.4}", share.min(1.0))?;
+    }
     let anywhere = all.reads_anywhere * 2 > all.reads;
     let placement = shards.iter().map(|replicas| {
         let names: Vec<String> = replicas
@@ -107,6 +126,9 @@ fn write_scenario(
         replicas.forward,
         placement.join(", "),
     )?;
+    if observed.is_forwarded() {
+        writeln!(text, "updates = \"forward\"")?;
+    }
     // A `lazy` namespace's value may exceed its number of replicas. The advice to change the mode lowers it too.
     let fewest = shards
         .iter()
@@ -119,6 +141,21 @@ fn write_scenario(
     }
     let transactions = (per_second * SECONDS).clamp(1_500.0, 20_000.0) / clients as f64;
     writeln!(text, "[run]\ntransactions = {}", transactions.ceil())
+}
+
+/// Divides a site's clients among its nodes. Clients that do not route go to the nodes that received their requests.
+fn clients_per_server(observed: &Observed, site: usize, clients: u64) -> Vec<u64> {
+    let nodes = (0..observed.nodes.len()).filter(|node| observed.nodes[*node].site == site);
+    let mut weights = Vec::from_iter(nodes.map(|node| observed.received_at(node)));
+    if !observed.is_forwarded() || weights.iter().all(|weight| *weight == 0) {
+        weights.fill(1);
+    }
+    let (total, mut sum) = (weights.iter().sum::<u64>(), 0);
+    let each = weights.iter().map(|weight| {
+        sum += weight;
+        clients * sum / total - clients * (sum - weight) / total
+    });
+    each.collect()
 }
 
 fn sample(shards: &[Vec<usize>]) -> Vec<&Vec<usize>> {

@@ -1,6 +1,7 @@
 //! Measures a namespace's load: reads the nodes' usage counters at the start and end of an interval, and takes the
 //! difference.
 
+use super::traffic;
 use crate::commands::client::{Context, public_address};
 use crate::commands::exit::{CommandError, Exit};
 use crate::commands::output::Progress;
@@ -9,13 +10,17 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use understudy_client::proto::failure::Reason;
-use understudy_client::v1::{GetUsageResponse, NamespacePolicy, NodeInfo, ShardInfo, SiteUsage};
+use understudy_client::v1::{
+    GetUsageResponse, NamespacePolicy, NodeInfo, ShardInfo, SiteUsage, TrafficUsage,
+};
+use understudy_protocol::features::FeatureLevel;
 
 /// The measured load and the layout of a namespace.
 #[derive(Clone, Debug)]
 pub struct Observed {
     pub namespace: String,
     pub policy: NamespacePolicy,
+    pub feature_level: FeatureLevel,
     pub seconds: f64,
     /// Names of the nodes' sites.
     pub sites: Vec<String>,
@@ -42,6 +47,8 @@ pub struct Node {
     pub requests: u64,
     pub timed_updates: u64,
     pub update_us: u64,
+    /// `None` if the node's version does not report it.
+    pub traffic: Option<TrafficUsage>,
 }
 
 /// The nodes, the replica placement and the policy at one point in time.
@@ -50,6 +57,7 @@ struct Setup {
     nodes: Vec<NodeInfo>,
     shards: Vec<ShardInfo>,
     policy: NamespacePolicy,
+    feature_level: FeatureLevel,
 }
 
 pub async fn observe(context: &Context, length: Duration) -> Result<Observed, CommandError> {
@@ -76,6 +84,9 @@ pub async fn observe(context: &Context, length: Duration) -> Result<Observed, Co
             "nodes or copies changed while it was watched",
         ));
     }
+    if before.policy != after.policy {
+        return Err(unstable_error("the settings changed while it was watched"));
+    }
     Observed::new(context.namespace_name(), before, &first, &last)
 }
 
@@ -90,6 +101,14 @@ async fn setup(context: &Context) -> Result<Setup, CommandError> {
     let failed = |error| CommandError::of("looking at the namespace", &error);
     let namespaces = cluster.namespaces().await.map_err(failed)?.namespaces;
     let namespace = namespaces.into_iter().find(|entry| entry.name == name);
+    if namespace
+        .iter()
+        .any(|it| it.shards_changing_mode > 0 || it.growth.is_some())
+    {
+        return Err(unstable_error(
+            "the namespace is growing or changing its mode",
+        ));
+    }
     let policy = namespace.and_then(|entry| entry.policy).ok_or_else(|| {
         let what = format!("there is no namespace '{name}'");
         CommandError::new(Exit::NotFound, what, "", "name another with --namespace")
@@ -114,10 +133,12 @@ async fn setup(context: &Context) -> Result<Setup, CommandError> {
         );
         return Err(unstable_error(&why));
     }
+    let level = cluster.status().await.map_err(failed)?.feature_level;
     Ok(Setup {
         nodes,
         shards,
         policy,
+        feature_level: FeatureLevel::from_wire(level.map_or(0, |it| it.level)),
     })
 }
 
@@ -163,6 +184,7 @@ impl Observed {
             nodes: infos,
             shards,
             policy,
+            feature_level,
         } = setup;
         let mut sites: Vec<String> = infos.iter().map(|node| node.site.clone()).collect();
         sites.sort();
@@ -184,6 +206,7 @@ impl Observed {
                 let sum = usage.entry(from.unwrap_or(*own)).or_default();
                 *sum = total(sum, &new);
             }
+            let both = last.traffic.as_ref().zip(first.traffic.as_ref());
             Node {
                 site: *own,
                 usage,
@@ -194,6 +217,7 @@ impl Observed {
                 requests: last.requests.saturating_sub(first.requests),
                 timed_updates: last.timed_updates.saturating_sub(first.timed_updates),
                 update_us: last.update_us.saturating_sub(first.update_us),
+                traffic: both.map(|(now, before)| traffic::difference(now, before)),
             }
         });
         let nodes = nodes.collect();
@@ -231,6 +255,7 @@ impl Observed {
             seconds: took.max().unwrap_or_default().max(1) as f64 / 1e6,
             shards: shards.iter().map(replicas).collect(),
             policy,
+            feature_level,
             nodes,
             round_trips,
             without_site,
@@ -252,24 +277,56 @@ impl Observed {
         known.copied().unwrap_or(0.2)
     }
 
-    /// Returns the mean update latency as seen by clients: the time at the node plus the network time. Returns `None`
+    /// Returns the mean update latency as seen by clients: the time at the primary plus the network time. Returns `None`
     /// if there were no updates.
     pub fn update_ms(&self) -> Option<f64> {
-        let (mut sum, mut count) = (0.0, 0.0);
-        for node in &self.nodes {
-            let at_node = node.update_us as f64 / 1e3 / node.timed_updates.max(1) as f64;
-            for (from, usage) in &node.usage {
-                let local_ms = self.round_trip(*from, *from);
-                let remote_ms = if *from == node.site {
-                    0.0
+        let forwarded = self.traffic(|it| it.forwarded_requests) as f64 / self.requests() as f64;
+        self.mean(
+            |usage| usage.updates,
+            |node, from| {
+                let at_node = node.update_us as f64 / 1e3 / node.timed_updates.max(1) as f64;
+                // Within a site, only a forwarded update has a second hop.
+                let hops = if from == node.site {
+                    forwarded.min(1.0)
                 } else {
-                    self.round_trip(*from, node.site)
+                    1.0
                 };
-                sum += usage.updates as f64 * (at_node + local_ms + remote_ms);
-                count += usage.updates as f64;
+                at_node + self.round_trip(from, from) + hops * self.round_trip(from, node.site)
+            },
+        )
+    }
+
+    /// Like `update_ms`, for reads. Their time is measured at the node that the client called, and includes forwarding.
+    pub fn read_ms(&self) -> Option<f64> {
+        let reads =
+            |it: &TrafficUsage| traffic::received(it, |label| traffic::READS.contains(&label));
+        let (count, us) = (
+            self.traffic(|it| reads(it).0),
+            self.traffic(|it| reads(it).1),
+        );
+        let at_node = (count > 0).then(|| us as f64 / 1e3 / count as f64)?;
+        let local = self.mean(|usage| usage.reads, |_, from| self.round_trip(from, from))?;
+        let remote = self.mean(
+            |usage| usage.reads,
+            |node, from| f64::from(from != node.site) * self.round_trip(from, node.site),
+        )?;
+        Some(match self.is_forwarded() {
+            // Either the client or its node has crossed the sites.
+            true => local + at_node.max(remote),
+            false => local + at_node + remote,
+        })
+    }
+
+    /// Returns the mean time of the counted requests. `ms` gets the node that served them, and the clients' site.
+    fn mean(&self, count: fn(&SiteUsage) -> u64, ms: impl Fn(&Node, usize) -> f64) -> Option<f64> {
+        let (mut sum, mut total) = (0.0, 0.0);
+        for node in &self.nodes {
+            for (from, usage) in &node.usage {
+                sum += count(usage) as f64 * ms(node, *from);
+                total += count(usage) as f64;
             }
         }
-        (count > 0.0).then(|| sum / count)
+        (total > 0.0).then(|| sum / total)
     }
 }
 
@@ -322,6 +379,7 @@ pub mod tests {
                 shards: 16,
                 ..NamespacePolicy::default()
             },
+            feature_level: FeatureLevel::KNOWN,
         };
         let way = |node, shortest_us| RoundTrip { node, shortest_us };
         let answer = |id: u64, round_trips: Vec<RoundTrip>| GetUsageResponse {
@@ -329,6 +387,7 @@ pub mod tests {
             incarnation: 1,
             cores: 2,
             round_trips,
+            traffic: Some(TrafficUsage::default()),
             ..GetUsageResponse::default()
         };
         let first = [1, 2, 3].map(|id| answer(id, Vec::new()));
