@@ -1,6 +1,7 @@
 //! Computes a scenario's forecast from several runs.
 //!
-//! 1. A trial without outages decides whether the servers can carry the load. If they cannot, it gives all figures.
+//! 1. A trial without outages decides whether the servers can carry the load. If they cannot, it gives all figures,
+//!    and further trials find the load that they can carry.
 //! 2. A trial with the outages, if there are any, gives the figures about them.
 //! 3. Runs of the scenario's length without outages give the means and quantiles, as precisely as requested.
 //!
@@ -9,14 +10,25 @@
 
 use crate::algorithm;
 use crate::result::{
-    Blocked, Component, FIGURES, Flow, Forecast, Measured, OverTime, Response, SiteResponse,
-    SiteTimes, Staleness, Times, Traffic, TrafficRates, Verdict, interval,
+    Blocked, Component, FIGURES, Flow, Forecast, Measured, OverTime, Overload, Response,
+    SiteResponse, SiteTimes, Staleness, Times, Traffic, TrafficRates, Verdict, interval,
 };
-use crate::scenario::Scenario;
-use crate::world::{Length, TRIAL_TRANSACTIONS_MAX};
+use crate::scenario::{Arrivals, Scenario, TRIAL_TRANSACTIONS_MAX};
+use crate::world::Length;
 
 /// The minimum number of runs from which a confidence interval is computed.
 const RUNS_MIN: usize = 5;
+/// A further trial offers at least this many times the estimated limit. The search ends when a load was too much that is
+/// `NEAR` an overloaded trial's estimate, or `NEAR_STABLE` a stable load.
+const EXCESS: f64 = 1.2;
+const NEAR: f64 = 1.3;
+const NEAR_STABLE: f64 = 1.1;
+const FURTHER_TRIALS_MAX: usize = 8;
+/// A further trial that has no verdict after this many transactions counts as stable, unless a resource is `SATURATED`.
+const FURTHER_TRANSACTIONS_MAX: u64 = 20_000;
+const SATURATED: f64 = 0.98;
+/// A trial at a lower rate would mostly simulate idle time.
+const TRIAL_PER_S_MIN: f64 = 1.0;
 
 impl Scenario {
     /// Runs the scenario. The same scenario always gives the same forecast.
@@ -62,8 +74,9 @@ impl Scenario {
             outages: Vec::new(),
             ..self.clone()
         };
-        let trial = algorithm::run(&calm, self.run.seed, Length::Trial);
-        if matches!(trial.verdict, Verdict::Overloaded(_)) {
+        let mut trial = algorithm::run(&calm, self.run.seed, Length::Trial);
+        if let Verdict::Overloaded(overload) = &mut trial.verdict {
+            calm.find_limit(overload, trial.answered as f64 / trial.seconds);
             return self.aggregate(&[trial]);
         }
         let outages =
@@ -93,6 +106,40 @@ impl Scenario {
             self.add_outages(&mut forecast, run);
         }
         forecast
+    }
+
+    /// Repeats an overloaded trial until its load is just above the limit. Far above it, the estimate is wrong, because the
+    /// first resource that is overloaded hides a part of the load from the others.
+    fn find_limit(mut self, overload: &mut Overload, answered_per_s: f64) {
+        let clients: u64 = self.sites.iter().flat_map(|site| &site.clients).sum();
+        let mut too_much = match self.load.arrivals {
+            Arrivals::Closed => answered_per_s,
+            Arrivals::Open | Arrivals::Steady => 1e3 * clients as f64 / self.load.every_ms,
+        };
+        self.load.arrivals = Arrivals::Open;
+        self.run.trial_transactions_max = FURTHER_TRANSACTIONS_MAX;
+        let mut stable = 0.0;
+        for _ in 0..FURTHER_TRIALS_MAX {
+            let estimate = overload.transactions_per_s;
+            let between = match stable > 0.0 {
+                true => f64::sqrt(stable * too_much),
+                false => too_much / 8.0,
+            };
+            let offered = between.max(EXCESS * estimate);
+            let is_near = estimate >= stable && too_much <= NEAR * estimate;
+            if is_near || too_much <= NEAR_STABLE * stable || offered < TRIAL_PER_S_MIN {
+                break;
+            }
+            self.load.every_ms = 1e3 * clients as f64 / offered;
+            let trial = algorithm::run(&self, self.run.seed, Length::Trial);
+            match trial.verdict {
+                Verdict::Overloaded(nearer) => (*overload, too_much) = (nearer, offered),
+                Verdict::Unknown if trial.resources[0].busy >= SATURATED => too_much = offered,
+                // The estimate was too low.
+                _ => (stable, overload.transactions_per_s) = (offered, 0.0),
+            }
+        }
+        overload.transactions_per_s = overload.transactions_per_s.max(stable);
     }
 
     fn add_outages(&self, forecast: &mut Forecast, run: &Measured) {

@@ -98,3 +98,36 @@ fn each_object_that_is_read_and_each_update_wait_for_the_store() {
     let updates = forecast.updates.as_ref().expect("there are updates");
     assert_near(updates.mean_ms, 2.0 * 3.0 + 5.0, 0.01);
 }
+
+#[test]
+fn the_work_before_the_load_is_not_measured() {
+    let forecast = forecast(&format!(
+        "[site.a]\nservers = 3\nclients = 1\n[load]\nevery_ms = 0\nreads = 1
+        [run]\nwarm_up = 0\ntransactions = 10\n[costs]{}",
+        ZERO_COSTS.replace("message_us = 0", "message_us = 100")
+    ));
+    // The replicas' subscriptions would cost more than the 30 reads.
+    let transport = forecast.cpu_us["transport"];
+    assert!(transport < 150.0, "{transport}");
+}
+
+#[test]
+fn a_server_receives_no_faster_than_its_link_allows() {
+    // Each update has 10,000 bits with its headers, and all of them go to one server.
+    for (link, updates) in [("clients", "direct"), ("lan", "forward")] {
+        let links = ["clients", "lan"].map(|each| {
+            format!(
+                "[link.{each}]\nmbit = {}",
+                if each == link { 1 } else { 1_000 }
+            )
+        });
+        let forecast = forecast(&format!(
+            "[site.a]\nservers = 4\nclients = [0, 10, 10, 10]\n{}
+            [load]\nevery_ms = 0\nreads = 0\nshards = 1\nvalue_bytes = 1120
+            [replication]\ncopies = 1\nupdates = \"{updates}\"\n[costs]{ZERO_COSTS}",
+            links.join("\n")
+        ));
+        assert_near(forecast.transactions_per_s, 100.0, 0.05);
+        assert_eq!(forecast.busiest().name, "network of a-1");
+    }
+}

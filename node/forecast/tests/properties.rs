@@ -1,4 +1,4 @@
-//! Checks two properties on random deployments: no resource carries more than its capacity, and better hardware never gives
+//! Checks properties on random deployments: no resource carries more than its capacity, and better hardware never gives
 //! a clearly worse result.
 //!
 //! `FORECAST_CASES` sets the number of deployments for each property, and `FORECAST_FIRST_SEED` the seed of the first.
@@ -7,8 +7,9 @@
 
 use std::collections::BTreeMap;
 use understudy_forecast::dice::SeededRng;
-use understudy_forecast::scenario::{Kind, MachineSharing, Updates};
-use understudy_forecast::{Forecast, Placement, Scenario};
+use understudy_forecast::result::Response;
+use understudy_forecast::scenario::{MachineSharing, Updates};
+use understudy_forecast::{Placement, Scenario};
 
 /// The approximate number of transactions in one run.
 const TRANSACTIONS: u64 = 1_500;
@@ -117,9 +118,12 @@ fn random(rng: &mut SeededRng) -> Deployment {
     it
 }
 
-/// Returns the least time for which the completed transactions needed each resource, in seconds. Only the scenario and the
-/// counts of transactions go into it, and no account that the simulation keeps of its resources.
-fn demands(scenario: &Scenario, forecast: &Forecast) -> BTreeMap<String, f64> {
+/// The reads and the updates that the clients of one site complete in a second.
+type Rates = [f64; 2];
+
+/// Returns the resource that needs the largest share of its capacity for these rates, and that share. The computation uses
+/// none of the simulation's own accounts. It is a lower bound, because it counts only operations and the bytes of values.
+fn busiest(scenario: &Scenario, rates: &[Rates], all_replicas: bool) -> (String, f64) {
     let (load, costs, placement) = (&scenario.load, &scenario.costs, Placement::new(scenario));
     let sites = scenario.site_of_servers();
     let mut demands = BTreeMap::<String, f64>::new();
@@ -150,16 +154,10 @@ fn demands(scenario: &Scenario, forecast: &Forecast) -> BTreeMap<String, f64> {
         }
     };
     let operations = load.operations as f64;
-    let is_eager = matches!(
-        scenario.replication.algorithm.kind,
-        Kind::InSync | Kind::EagerPrimary
-    );
-    for (site, times) in forecast.sites.iter().enumerate() {
-        let both = [&times.reads, &times.updates].into_iter().flatten();
-        let completed: f64 = both.map(|it| it.count as f64).sum();
-        let updates = times.updates.as_ref().map_or(0.0, |it| it.count as f64);
+    for (site, [reads, updates]) in rates.iter().enumerate() {
+        let completed = reads + updates;
         let first_server = sites.partition_point(|other| *other < site);
-        // The bytes that the site's clients have written and read in each shard.
+        // The bytes that the site's clients write and read in each shard.
         let written = updates * operations * (1.0 - load.reads) / load.updates().max(1e-9);
         let [written, read] = [written, (completed * operations - written).max(0.0)]
             .map(|count| count * load.value_bytes as f64 / load.shards as f64);
@@ -184,7 +182,7 @@ fn demands(scenario: &Scenario, forecast: &Forecast) -> BTreeMap<String, f64> {
                 ]);
             }
             let replicas = placement.copies(shard);
-            for replica in &replicas[..if is_eager { replicas.len() } else { 1 }] {
+            for replica in &replicas[..if all_replicas { replicas.len() } else { 1 }] {
                 add(
                     format!("disk {}", machine(replica.0)),
                     written / 1e6 / costs.disk_mbyte,
@@ -198,15 +196,22 @@ fn demands(scenario: &Scenario, forecast: &Forecast) -> BTreeMap<String, f64> {
             }
         }
     }
-    let machines = 1.0 + (0..sites.len()).map(machine).max().unwrap_or_default() as f64;
-    let cpu = forecast.cpu_us.values().sum::<f64>() / 1e6
-        * forecast.transactions_per_s
-        * forecast.seconds;
-    add(
-        "all processors".to_string(),
-        cpu / machines / scenario.server.cores as f64,
-    );
-    demands
+    let busiest = demands.into_iter().max_by(|a, b| a.1.total_cmp(&b.1));
+    busiest.expect("there is a shard")
+}
+
+/// Returns a fault if the share exceeds 1 by more than the random mix of transactions explains.
+fn check_share(deployment: &Deployment, (resource, share): (String, f64)) -> Option<String> {
+    let load = deployment.scenario().load;
+    let writes = if load.reads < 1.0 {
+        1.0 - load.reads
+    } else {
+        1.0
+    };
+    let rarest = TRANSACTIONS as f64 * writes / load.shards as f64;
+    let text = deployment.text();
+    (share > 1.02 + 3.0 / rarest.sqrt())
+        .then(|| format!("{resource} carries {share:.2} times its capacity in\n{text}"))
 }
 
 #[test]
@@ -217,23 +222,58 @@ fn no_resource_carries_more_than_its_capacity() {
         deployment.set("run.warm_up", 0);
         let scenario = deployment.scenario();
         let forecast = scenario.sample();
-        let demands = demands(&scenario, &forecast).into_iter();
-        let (resource, seconds) = demands.max_by(|a, b| a.1.total_cmp(&b.1))?;
-        // The shares of the shards and of the writes are random.
-        let load = &scenario.load;
-        let rarest = TRANSACTIONS as f64 / load.shards as f64
-            * if load.reads < 1.0 {
-                1.0 - load.reads
-            } else {
-                1.0
-            };
-        let load = seconds / forecast.seconds;
-        (load > 1.02 + 3.0 / rarest.sqrt()).then(|| {
-            format!(
-                "{resource} carries {load:.2} times its capacity in\n{}",
-                deployment.text()
-            )
-        })
+        let rate = |times: &Option<Response>| {
+            times
+                .iter()
+                .map(|it| it.count as f64 / forecast.seconds)
+                .sum()
+        };
+        let rates = Vec::from_iter(
+            forecast
+                .sites
+                .iter()
+                .map(|it| [rate(&it.reads), rate(&it.updates)]),
+        );
+        // In a short run, lazy replicas may fall behind.
+        let is_eager = scenario.replication.algorithm.eager;
+        let machines = match scenario.server.shares_machine {
+            MachineSharing::None => scenario.servers(),
+            MachineSharing::Site => scenario.sites.len(),
+            MachineSharing::All => 1,
+        };
+        let cpu = forecast.cpu_us.values().sum::<f64>() / 1e6 * forecast.transactions_per_s;
+        let cpu = (
+            "all processors".to_string(),
+            cpu / (machines as u64 * scenario.server.cores) as f64,
+        );
+        let mut shares = [busiest(&scenario, &rates, is_eager), cpu].into_iter();
+        shares.find_map(|share| check_share(&deployment, share))
+    });
+}
+
+#[test]
+fn the_throughput_under_overload_fits_all_resources() {
+    for_each_seed(4, |rng| {
+        let mut deployment = random(rng);
+        let scenario = deployment.scenario();
+        let clients = Vec::from_iter(
+            scenario
+                .sites
+                .iter()
+                .map(|it| it.clients.iter().sum::<u64>() as f64),
+        );
+        let all_clients: f64 = clients.iter().sum();
+        let updates = scenario.load.updates();
+        let rates = |per_s: f64| {
+            let sites = clients.iter().map(|count| per_s * count / all_clients);
+            Vec::from_iter(sites.map(|rate| [rate * (1.0 - updates), rate * updates]))
+        };
+        let capacity = 1.0 / busiest(&scenario, &rates(1.0), true).1;
+        let offered = rng.pick(&[1.5, 6.0]) * capacity.min(scenario.sample().transactions_per_s);
+        deployment.set("load.arrivals", "open");
+        deployment.set("load.every_ms", 1e3 * all_clients / offered);
+        let sustained = deployment.scenario().forecast().transactions_per_s;
+        check_share(&deployment, busiest(&scenario, &rates(sustained), true))
     });
 }
 

@@ -144,6 +144,24 @@ fn a_link_is_stable_just_below_its_limit_and_overloaded_just_above() {
 }
 
 #[test]
+fn one_overloaded_resource_does_not_hide_a_slower_one() {
+    for algorithm in ["lazy", "lazy_primary"] {
+        let text = far_replica(algorithm, 4.0, "updates_per_s = 2000\nvalue_bytes = 1000");
+        let limit = |clients_mbit: u32| {
+            let text = format!("{text}\n[link.clients]\nmbit = {clients_mbit}");
+            forecast(&text, 1).overloaded.expect("the link is too slow")
+        };
+        for overload in [limit(9), limit(1_000)] {
+            assert_eq!(overload.resource, "network from a to b");
+            // The link carries the values of 500 updates a second. Understudy's records also have the old values.
+            let most = if algorithm == "lazy" { 250.0 } else { 500.0 };
+            let share = overload.transactions_per_s / most;
+            assert!((0.6..1.0).contains(&share), "{algorithm}: {overload:?}");
+        }
+    }
+}
+
+#[test]
 fn clients_that_wait_for_responses_can_overload_only_lazy_replication() {
     for entry in ALGORITHMS.iter().filter(|entry| entry.copies) {
         let text = far_replica(entry.name, 1.0, "every_ms = 50");

@@ -24,6 +24,8 @@ pub const CLIENTS_MAX: u64 = 100_000;
 pub const OBJECTS_MAX: u64 = 1_000_000;
 /// The maximum number of transactions in one run.
 pub const TRANSACTIONS_MAX: u64 = 10_000_000;
+/// The maximum number of transactions in a trial.
+pub(crate) const TRIAL_TRANSACTIONS_MAX: u64 = 5_000_000;
 
 /// One combination of a file, ready to run.
 #[derive(Clone, Debug)]
@@ -244,6 +246,8 @@ pub struct Run {
     pub within: Option<f64>,
     pub runs_max: u64,
     pub seed: u64,
+    /// A trial stops without a verdict after this many transactions. A file cannot set this.
+    pub(crate) trial_transactions_max: u64,
 }
 
 /// The bounds from `[want]`, against which the result is checked.

@@ -5,7 +5,7 @@ use super::section::{Choices, ErrorLog, Section};
 use super::{
     Arrivals, CLIENTS_MAX, Choice, Costs, Link, Load, MachineSharing, OBJECTS_MAX, OUTAGES_MAX,
     Outage, Protocol, Run, SERVERS_MAX, SITES_MAX, Scenario, ServerSpec, Site, TRANSACTIONS_MAX,
-    Want, server_names,
+    TRIAL_TRANSACTIONS_MAX, Want, server_names,
 };
 use crate::result::FIGURES;
 use toml::Spanned;
@@ -392,6 +392,7 @@ fn run(table: Section<'_, '_>, sites: &[Site], load: &Load) -> Run {
         within: table.optional_number("within", 0.001..=1.0),
         runs_max: table.count("runs_max", 2..=1_000, 50),
         seed: table.count("seed", 0..=i64::MAX as u64, 1),
+        trial_transactions_max: TRIAL_TRANSACTIONS_MAX,
     };
     if run.transactions.saturating_mul(clients) > TRANSACTIONS_MAX {
         table.error(

@@ -27,7 +27,6 @@ pub use crate::ids::{Server, Shard};
 pub use algorithm::Algorithm;
 pub use placement::Placement;
 pub use step_context::{StepContext, Volume};
-pub use trial::TRIAL_TRANSACTIONS_MAX;
 
 use crate::dice::SeededRng;
 use crate::queue::Queue;
@@ -272,6 +271,7 @@ impl<'s, A: Algorithm> World<'s, A> {
     fn on_begin(&mut self) {
         self.network.begin(self.environment.now);
         self.tally.begin(self.environment.now);
+        self.reset_stats();
         for client in 0..self.clients.len() {
             let first = self.clients.first_delay(client);
             self.queue.after(first, Event::Next(client));

@@ -3,10 +3,10 @@
 use super::Algorithm;
 use super::backlog::Backlog;
 use super::step_context::Outcome;
-use super::trial::{TRIAL_TRANSACTIONS_MAX, ramp_up};
+use super::trial::ramp_up;
 use super::{Length, Server, World};
 use crate::result::{Component, Gauge, Measured, Overload, Resource, Series, SiteTimes, Verdict};
-use crate::scenario::Scenario;
+use crate::scenario::{Scenario, TRIAL_TRANSACTIONS_MAX};
 use crate::transaction::Transaction;
 
 /// With more transactions in flight and no outage, the servers are certainly overloaded.
@@ -54,7 +54,7 @@ impl Tally {
     pub fn new(scenario: &Scenario, clients: u64, length: Length) -> Tally {
         let target = match length {
             Length::Transactions => clients * scenario.run.transactions,
-            Length::Trial => TRIAL_TRANSACTIONS_MAX,
+            Length::Trial => scenario.run.trial_transactions_max,
         };
         let warms_up = length == Length::Transactions && scenario.run.warm_up > 0.0;
         let warm_up = (target as f64 * scenario.run.warm_up) as u64;

@@ -11,8 +11,6 @@ use crate::defaults;
 use crate::result::{Overload, Verdict};
 use crate::scenario::{Kind, Scenario};
 
-/// A trial stops without a verdict after this many transactions.
-pub const TRIAL_TRANSACTIONS_MAX: u64 = 5_000_000;
 /// The number of transactions in a window that reveals an excess of a few per cent.
 const SAMPLE: u64 = 10_000;
 /// Large values reduce the sample, so that a window writes about this much.
