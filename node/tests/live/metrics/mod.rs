@@ -1,8 +1,10 @@
-//! Tests the metrics of real processes: `load` under requests, `limits` as the cluster grows, and `failures` while processes are killed.
+//! Tests the metrics of real processes: `load` under requests, `limits` as the cluster grows, `failures` while processes are killed, and
+//! `traffic` for the counters that `advise` reads.
 
 mod failures;
 mod limits;
 mod load;
+mod traffic;
 
 use crate::polling::{Polling, pause};
 use crate::run_cli::ask;
