@@ -4,7 +4,7 @@ use super::ModelName;
 use super::analysis::to_check_result;
 use crate::elle::Consistency;
 use crate::history::{InputError, Operations, Value};
-use crate::linearizable::{Checker, Settings};
+use crate::linearizable::{Checker, Settings, Specification};
 use crate::model_program::ModelProgram;
 use crate::result::CheckResult;
 use crate::{bank, note, set_full, time_limit};
@@ -87,6 +87,18 @@ impl ModelChoice {
             (ModelName::SetFull, true) => "no lost, stale or unexpected elements",
             (model, _) => model.property(self.consistency.unwrap_or_default()),
         }
+    }
+
+    /// Starts the model program, if there is one, so that the caller can try single steps. Dropping the result ends it.
+    pub fn start_program(
+        &self,
+    ) -> Result<Option<Box<dyn Specification<State = Value>>>, InputError> {
+        let Some(command) = &self.command else {
+            return Ok(None);
+        };
+        let initial = self.initial.clone().unwrap_or_default();
+        let program = ModelProgram::start(command, initial, self.by_key, None)?;
+        Ok(Some(Box::new(program)))
     }
 
     /// Checks the operations against the model. At the deadline the verdict is unknown, unless a violation was found.
