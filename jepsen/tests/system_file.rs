@@ -327,6 +327,9 @@ fn findings(output: &str) -> Vec<String> {
 #[test]
 #[ignore = "starts real processes; `make slow` runs it"]
 fn the_final_reads_tell_a_replica_that_lags_from_one_that_has_lost_data() {
+    const GENERATOR: &str = r#"generator = '''seq $INDEX 2 1000000 | sed 's/.*/{"f":"add","value":&}/' '''
+final_reads = ['{"f":"read"}']
+[defaults]"#;
     // One server stands for two replicas. The client with INDEX 1 reads the state that was current `seconds` ago.
     let replica = |seconds: &str| {
         let delayed = format!(
@@ -361,6 +364,8 @@ fn the_final_reads_tell_a_replica_that_lags_from_one_that_has_lost_data() {
     let cases = [
         ("9", "set", None),
         (until_read, "set --fresh-reads", Some("stale")),
+        ("12", "set --failover 15s", None),
+        ("9", "custom --model set-full", None),
         ("9", "counter --stale-reads", None),
         ("9", "register --stale-reads", None),
         ("1e12", "set", Some("lost")),
@@ -375,7 +380,9 @@ fn the_final_reads_tell_a_replica_that_lags_from_one_that_has_lost_data() {
     ];
     concurrently(cases, |(seconds, workload, finding)| {
         let flags = format!("--workload {workload} --nemesis none --clients 1 --rate 30 --time 8s");
-        let example = replica(seconds);
+        let example = replica(seconds)
+            .edit("system.toml", "[defaults]", GENERATOR)
+            .edit("client.py", r#"case "set","#, r#"case "set" | "custom","#);
         let output = example.test(&flags, finding.is_some().into());
         assert_eq!(findings(&output), Vec::from_iter(finding), "{output}");
         assert_eq!(

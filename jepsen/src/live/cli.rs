@@ -29,8 +29,8 @@ const SHARDS: u32 = 6;
 /// root, or with --plain, the servers use loopback and can only be killed and paused.
 ///
 /// Exit status: 0 the expected result. 1 a violation in the history; or a server exited by itself, the system did not
-/// recover or accepted no write, or replicas differ. 2 wrong usage or a bad system file. 3 unknown: the check ran out of
-/// memory or time, or the history could not have shown a violation. 4 an invalid run: a requested fault never took effect, almost no operation succeeded, a client made
+/// recover or refuses an operation that worked before the faults, or replicas differ. 2 wrong usage or a bad system file. 3 unknown: the check ran out of
+/// memory or time, or a property has no evidence for a fault. 4 an invalid run: a requested fault never took effect, almost no write succeeded, a client made
 /// a mistake, a weak setting of Understudy did not show its violation, or the harness failed.
 #[derive(clap::Args, Debug)]
 pub struct Test {

@@ -1,28 +1,41 @@
-//! The operations after the faults: a write, because a seemingly healthy system might serve only reads, and then the
-//! final reads at each server.
+//! The operations after the faults:
+//!
+//! 1. reads of the keys that a user's generator wrote, before anything overwrites them;
+//! 2. a write, because a seemingly healthy system might serve only reads;
+//! 3. the final reads at each server, if they can show a loss that a probe would overwrite;
+//! 4. the probes, which repeat the operations that worked earlier;
+//! 5. the final reads at each server.
 //!
 //! Each reader is judged on its own, so that an intact server cannot excuse one that has lost data. A write that is
-//! missing may only be late. All reads are then repeated [`VISIBLE_WITHIN`] after the last write, and those decide.
-//! The same happens if two readers disagree. A lasting difference is only a warning, because a write with an unknown
-//! outcome may explain it.
+//! missing may only be late. The reads are then repeated until the system's lag has passed since the last write. The
+//! same happens if two readers disagree. A lasting difference is only a warning, because a write with an unknown outcome
+//! may explain it.
 
 use super::check::read_history;
 use super::lane::Lane;
+use super::recheck::Probe;
 use super::recorder::Recorder;
-use super::system::{Client, Completion, Durability, Op, System};
+use super::system::{Client, Completion, Durability, Op, ReadGuarantee, System};
 use super::trimmed_log::{TrimCauses, first_version_in};
-use super::workload::{CheckerReport, VISIBLE_WITHIN, Workload, durability};
+use super::workload::{CheckerReport, FindLosses, Workload, durability};
 use crate::checker::history::Value;
 use crate::checker::history::event::Type;
 use crate::note;
+use crate::recorder::push_json;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// The timeout for the final write in a healthy cluster.
 pub const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The default time within which a write must become visible. Far longer than the replication lag of a healthy system.
+pub const VISIBLE_WITHIN: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The pause after a failure doubles, so that the retries do not keep an overloaded server busy.
+const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL_MAX: Duration = Duration::from_millis(1_200);
+/// The first pause before the final reads are repeated. It doubles too.
+const REREAD_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct FinalOperations<'a> {
     pub system: &'a dyn System,
@@ -32,6 +45,7 @@ pub struct FinalOperations<'a> {
     /// The recorder's file.
     pub history: PathBuf,
     pub(super) trim_causes: TrimCauses,
+    pub write_timeout: Duration,
 }
 
 pub struct FinalState {
@@ -45,30 +59,154 @@ pub struct FinalState {
 /// The inner error describes an operation that did not succeed in time.
 type Attempt<T> = anyhow::Result<Result<T, String>>;
 
-impl FinalOperations<'_> {
-    pub async fn run(mut self, write_timeout: Duration) -> Attempt<FinalState> {
-        let workload = self.workload;
-        let mut client = self.system.final_client(self.lane.workers).await?;
-        let write = self.repeat_until_ok(&mut *client, write_timeout, |it| workload.write(it));
-        if let Err(why) = write.await? {
-            return Ok(Err(why));
-        }
-        let visible_at = Instant::now() + VISIBLE_WITHIN;
-        match self.read_everywhere(client).await? {
-            Ok(state)
-                if state.disagreement.is_some()
-                    || state.durability.iter().any(CheckerReport::is_violated) => {}
-            done => return Ok(done),
-        }
-        note!(
-            "the final reads lack a write or differ; reading again {VISIBLE_WITHIN:?} after the last write"
-        );
-        sleep_until(visible_at).await;
-        let client = self.system.final_client(self.lane.workers).await?;
-        self.read_everywhere(client).await
+/// Clients that take turns after each failure, until one reaches a server that executes the request.
+struct Candidates<'a> {
+    clients: &'a mut [Box<dyn Client>],
+    current: usize,
+}
+
+impl<'a> Candidates<'a> {
+    fn only(client: &'a mut Box<dyn Client>) -> Candidates<'a> {
+        Candidates::any(std::slice::from_mut(client))
     }
 
-    async fn read_everywhere(&mut self, first: Box<dyn Client>) -> Attempt<FinalState> {
+    fn any(clients: &'a mut [Box<dyn Client>]) -> Candidates<'a> {
+        Candidates {
+            clients,
+            current: 0,
+        }
+    }
+}
+
+impl FinalState {
+    fn has_loss(&self) -> bool {
+        self.durability.iter().any(CheckerReport::is_violated)
+    }
+}
+
+impl FinalOperations<'_> {
+    pub async fn run(mut self, probes: &[Probe]) -> Attempt<FinalState> {
+        self.read_back().await?;
+        if let Err(why) = self.write().await? {
+            return Ok(Err(why));
+        }
+        if !probes.is_empty() {
+            if self.workload.find_losses().is_some() {
+                match self.read_until_visible().await? {
+                    Ok(state) if !state.has_loss() => {}
+                    done => return Ok(done),
+                }
+            }
+            if let Err(why) = self.probe(probes).await? {
+                // The checkers need the final reads to find a loss as well.
+                return Ok(self.read_until_visible().await?.and(Err(why)));
+            }
+        }
+        self.read_until_visible().await
+    }
+
+    async fn write(&mut self) -> Attempt<()> {
+        let (workload, mut client) = (self.workload, self.final_client().await?);
+        let clients = &mut Candidates::only(&mut client);
+        let written = self.repeat_until_ok(clients, self.write_timeout, |attempt, previous| {
+            workload.final_write(attempt).filter(|_| previous.is_none())
+        });
+        Ok(written.await?.map(drop).map_err(describe_last))
+    }
+
+    async fn read_back(&mut self) -> anyhow::Result<()> {
+        let reads = self.workload.read_back();
+        let Some(first) = reads.first() else {
+            return Ok(());
+        };
+        let mut clients = self.servers().await?;
+        // The system may still be starting. If no server ever responds, the run lacks evidence.
+        let (candidates, timeout) = (&mut Candidates::any(&mut clients), self.write_timeout);
+        let read = self.repeat_until_ok(candidates, timeout, |_, previous| {
+            previous.is_none().then(|| first.clone())
+        });
+        if read.await?.is_err() {
+            return Ok(());
+        }
+        for mut client in clients {
+            self.lane.switch_client();
+            for op in &reads {
+                self.lane.invoke(&mut *client, op).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn probe(&mut self, probes: &[Probe]) -> Attempt<()> {
+        let (workload, mut clients) = (self.workload, self.servers().await?);
+        // A probe may depend on a read.
+        let timeout = self.write_timeout + self.system.read_lag().unwrap_or_default();
+        for probes in probes.chunk_by(|one, other| one.server == other.server) {
+            self.lane.switch_client();
+            let server = probes[0].server;
+            let mut candidates = match server {
+                Some(index) => Candidates::only(&mut clients[index]),
+                None => Candidates::any(&mut clients),
+            };
+            for Probe { earlier, .. } in probes {
+                let probed = self.repeat_until_ok(&mut candidates, timeout, |_, previous| {
+                    workload.probe(earlier, previous)
+                });
+                if let Err((op, done)) = probed.await? {
+                    return Ok(Err(describe_probe(&op, server, &done)));
+                }
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    async fn read_until_visible(&mut self) -> Attempt<FinalState> {
+        let lag = self.system.read_lag().unwrap_or(VISIBLE_WITHIN);
+        let visible_at = Instant::now() + lag;
+        let may_lag = self.system.read_lag().is_some()
+            && self.system.guarantees().reads != ReadGuarantee::Latest;
+        // Only the user's model can tell whether a write is missing, and it judges these reads as final.
+        if may_lag && self.find_losses().is_none() {
+            note!("reads may be stale; waiting {lag:?} before the final reads");
+            sleep_until(visible_at).await;
+        }
+        if self.workload.last().is_empty() {
+            self.read_back().await?;
+        }
+        let mut interval = REREAD_INTERVAL;
+        loop {
+            let is_decisive = Instant::now() >= visible_at;
+            match self.read_everywhere().await? {
+                Ok(state) if !is_decisive && (state.has_loss() || state.disagreement.is_some()) => {
+                }
+                done => return Ok(done),
+            }
+            if interval == REREAD_INTERVAL {
+                note!("the final reads lack a write or differ; reading again for up to {lag:?}");
+            }
+            sleep_until(visible_at.min(Instant::now() + interval)).await;
+            interval *= 2;
+        }
+    }
+
+    async fn final_client(&self) -> anyhow::Result<Box<dyn Client>> {
+        self.system.final_client(self.lane.workers).await
+    }
+
+    /// Returns one client for each server, or one client that finds its servers itself.
+    async fn servers(&self) -> anyhow::Result<Vec<Box<dyn Client>>> {
+        let mut clients = self.system.final_readers();
+        if clients.is_empty() {
+            clients.push(self.final_client().await?);
+        }
+        Ok(clients)
+    }
+
+    async fn read_everywhere(&mut self) -> Attempt<FinalState> {
+        let (first, timeout) = (
+            self.final_client().await?,
+            READ_TIMEOUT.max(self.write_timeout),
+        );
         let reads = self.workload.last();
         let others = self.system.final_readers().into_iter().enumerate();
         let others = others.map(|(number, client)| (format!("client {number}"), client));
@@ -81,13 +219,17 @@ impl FinalOperations<'_> {
             let began_ns = self.recorder.now_ns();
             let (mut server, mut results) = (String::new(), Vec::new());
             for op in &reads {
-                let read = self.repeat_until_ok(&mut *client, READ_TIMEOUT, |_| op.clone());
+                let clients = &mut Candidates::only(&mut client);
+                let read = self.repeat_until_ok(clients, timeout, |_, previous| {
+                    previous.is_none().then(|| op.clone())
+                });
                 match read.await? {
-                    Ok(done) => {
+                    Ok(Some(done)) => {
                         server = done.note;
                         results.push(without_order(done.value));
                     }
-                    Err(why) => return Ok(Err(why)),
+                    Ok(None) => {}
+                    Err(failure) => return Ok(Err(describe_last(failure))),
                 }
             }
             if !server.is_empty() {
@@ -109,12 +251,16 @@ impl FinalOperations<'_> {
         }))
     }
 
+    fn find_losses(&self) -> Option<FindLosses> {
+        let is_promised = self.system.guarantees().durability == Durability::Always;
+        self.workload.find_losses().filter(|_| is_promised)
+    }
+
     async fn judge(
         &self,
         readers: Vec<durability::Reader>,
     ) -> anyhow::Result<Option<CheckerReport>> {
-        let is_promised = self.system.guarantees().durability == Durability::Always;
-        let Some(find_losses) = self.workload.find_losses().filter(|_| is_promised) else {
+        let Some(find_losses) = self.find_losses() else {
             return Ok(None);
         };
         self.recorder.flush().await?;
@@ -129,37 +275,68 @@ impl FinalOperations<'_> {
         tokio::task::spawn_blocking(judge).await?
     }
 
+    /// Runs a sequence of operations, and begins it again after each failure. `next` gets the number of failures, and
+    /// the sequence's previous operation with its result. Returns the last completion, or the last failure.
     async fn repeat_until_ok(
         &mut self,
-        client: &mut dyn Client,
+        candidates: &mut Candidates<'_>,
         timeout: Duration,
-        op_of: impl Fn(i64) -> Op,
-    ) -> Attempt<Completion> {
+        next: impl Fn(i64, Option<(&Op, &Value)>) -> Option<Op>,
+    ) -> anyhow::Result<Result<Option<Completion>, (Op, Completion)>> {
         let until = Instant::now() + timeout;
-        let mut attempt = 0;
-        loop {
-            let op = op_of(attempt);
-            attempt += 1;
-            let done = self.lane.invoke(client, &op).await?;
+        let (mut failures, mut interval) = (0, RETRY_INTERVAL_MIN);
+        let mut previous: Option<(Op, Completion)> = None;
+        let count = candidates.clients.len();
+        while let Some(op) = next(failures, previous.as_ref().map(|(op, it)| (op, &it.value))) {
+            let client = &mut *candidates.clients[candidates.current];
+            let mut done = self.lane.invoke(client, &op).await?;
             if done.kind == Type::Ok {
-                return Ok(Ok(done));
+                previous = Some((op, done));
+                continue;
             }
             if let Some(first_version) = first_version_in(&done.note) {
-                let trimmed = done.note;
                 if let Some(cause) = self.trim_causes.justify(first_version) {
+                    let trimmed = done.note;
                     anyhow::bail!("the final state cannot be checked, because {trimmed}: {cause}");
                 }
-                return Ok(Err(format!(
-                    "{trimmed}, although no fault or limit required a trim"
-                )));
+                done.note += ", although no fault or limit required a trim";
+                return Ok(Err((op, done)));
             }
-            if Instant::now() >= until {
-                let (f, why) = (op.f, done.note);
-                return Ok(Err(format!("the last {f} does not succeed: {why}")));
+            (previous, failures) = (None, failures + 1);
+            if count > 1 {
+                candidates.current = (candidates.current + 1) % count;
+                self.lane.switch_client();
             }
-            sleep(RETRY_INTERVAL).await;
+            if (failures as usize).is_multiple_of(count) {
+                if Instant::now() >= until {
+                    return Ok(Err((op, done)));
+                }
+                sleep(interval).await;
+                interval = RETRY_INTERVAL_MAX.min(2 * interval);
+            }
         }
+        Ok(Ok(previous.map(|(_, done)| done)))
     }
+}
+
+fn describe_last((op, done): (Op, Completion)) -> String {
+    format!("the last {} does not succeed: {}", op.f, done.note)
+}
+
+fn describe_probe(op: &Op, server: Option<usize>, done: &Completion) -> String {
+    let mut text = format!("`{}` ", op.f);
+    if let Some(key) = &op.key {
+        text += &format!("of key {key} ");
+    } else if !op.value.is_nil() {
+        push_json(&op.value, &mut text);
+        text.push(' ');
+    }
+    text.extend(server.map(|index| format!("through client {index} ")));
+    text += "worked before, but does not succeed after the faults";
+    if !done.note.is_empty() {
+        text += &format!(": {}", done.note);
+    }
+    text
 }
 
 /// A set may be returned in any order.

@@ -51,6 +51,13 @@ impl Lane {
         Ok(done)
     }
 
+    /// Gives the next operation a new process number, because another client will send it.
+    pub(super) fn switch_client(&mut self) {
+        if self.is_used {
+            self.renumber();
+        }
+    }
+
     fn renumber(&mut self) {
         self.process += self.workers as i64 + 1;
         self.is_used = false;

@@ -7,8 +7,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// The minimum time from the first successful write to the next fault.
+/// The minimum time from the first to the last successful write before a fault.
 const WRITE_FOR: Duration = Duration::from_secs(1);
+/// The longest wait for that last write. If writes are so rare, the verdict says so.
+const WRITE_FOR_MAX: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct Pace {
@@ -25,7 +27,7 @@ struct State {
 enum Phase {
     Fault,
     HealedAt(Instant),
-    WritingSince(Instant),
+    Writing { first: Instant, last: Instant },
 }
 
 impl Pace {
@@ -70,38 +72,47 @@ impl Pace {
 
     pub fn on_write(&self) {
         let mut state = self.state();
-        if let Phase::HealedAt(_) = state.phase {
-            state.phase = Phase::WritingSince(Instant::now());
-        }
+        let last = Instant::now();
+        state.phase = match state.phase {
+            Phase::Fault => Phase::Fault,
+            Phase::HealedAt(_) => Phase::Writing { first: last, last },
+            Phase::Writing { first, .. } => Phase::Writing { first, last },
+        };
     }
 
-    /// Waits until a fault may begin, or returns the reason to skip it. After a success, call [`Pace::end_fault`].
-    pub async fn begin_fault(&self, planned: Instant) -> Result<(), String> {
+    /// Waits until a fault may begin, or returns the reason to skip it. If the fault `is_exclusive`, call
+    /// [`Pace::end_fault`] after a success. Faults that may overlap wait only for the first writes of the run.
+    pub async fn begin_fault(&self, planned: Instant, is_exclusive: bool) -> Result<(), String> {
         loop {
             while Instant::now() < planned + self.delay() {
                 sleep_until(planned + self.delay()).await;
             }
-            if self.try_begin_fault(planned)? {
+            if self.try_begin_fault(planned, is_exclusive)? {
                 return Ok(());
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn try_begin_fault(&self, planned: Instant) -> Result<bool, String> {
+    fn try_begin_fault(&self, planned: Instant, is_exclusive: bool) -> Result<bool, String> {
         let mut state = self.state();
-        state.delay = state.delay.max(planned.elapsed());
-        match state.phase {
-            Phase::WritingSince(since) if since.elapsed() >= WRITE_FOR => {
-                state.phase = Phase::Fault;
-                Ok(true)
+        let may_begin = match state.phase {
+            Phase::Writing { first, last } => {
+                last - first >= WRITE_FOR || first.elapsed() >= WRITE_FOR_MAX
             }
-            Phase::HealedAt(at) if at.elapsed() >= self.timeout => Err(format!(
-                "no write succeeded in the {:?} before it",
-                self.timeout
-            )),
-            _ => Ok(false),
+            Phase::HealedAt(at) if at.elapsed() >= self.timeout => {
+                let timeout = self.timeout;
+                return Err(format!("no write succeeded in the {timeout:?} before it"));
+            }
+            _ => false,
+        };
+        if is_exclusive || !may_begin {
+            state.delay = state.delay.max(planned.elapsed());
         }
+        if is_exclusive && may_begin {
+            state.phase = Phase::Fault;
+        }
+        Ok(may_begin)
     }
 
     pub fn end_fault(&self) {
@@ -110,5 +121,24 @@ impl Pace {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_old_write_does_not_let_a_fault_begin() {
+        for is_exclusive in [true, false] {
+            let pace = Pace::new(Duration::MAX);
+            let may_begin = || pace.try_begin_fault(Instant::now(), is_exclusive);
+            assert_eq!(may_begin(), Ok(false));
+            let first = Instant::now() - WRITE_FOR;
+            pace.state().phase = Phase::Writing { first, last: first };
+            assert!(may_begin() == Ok(false) || first.elapsed() >= WRITE_FOR_MAX);
+            pace.on_write();
+            assert_eq!(may_begin(), Ok(true));
+        }
     }
 }

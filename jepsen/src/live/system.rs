@@ -347,7 +347,8 @@ pub trait System: Send + Sync + 'static {
     }
 
     /// Returns further clients that repeat the final reads, for a system whose clients may each use one server. The reads
-    /// of each client are judged on their own. Like [`System::final_client`], this is called again if a write is missing.
+    /// of each client are judged on their own. Client `n` must use the server of the workers whose number is `n`, modulo
+    /// the number of these clients. Like [`System::final_client`], this is called several times.
     fn final_readers(&self) -> Vec<Box<dyn Client>> {
         Vec::new()
     }
@@ -366,6 +367,12 @@ pub trait System: Send + Sync + 'static {
     /// recovery follow it, and a run is invalid if no member takes over from a failed primary. With `None`, faults last
     /// up to 12 s and may overlap, which suits a failover of about a second.
     fn failover_time(&self) -> Option<Duration> {
+        None
+    }
+
+    /// The time within which a write must become visible to all final clients, if the system states one. The default
+    /// is 10 s.
+    fn read_lag(&self) -> Option<Duration> {
         None
     }
 

@@ -53,6 +53,10 @@ enum Bug {
     NoWrites,
     /// The system states a failover time, and its processes listen only until their first restart.
     HangsInRestart,
+    /// After a restart, the keys that exist refuse every update.
+    LocksKeys,
+    /// After a restart, every `cas` fails.
+    RefusesCas,
 }
 
 struct Toy {
@@ -65,6 +69,7 @@ struct Toy {
 }
 
 struct ToyClient {
+    bug: Bug,
     forgets: bool,
     reads_only: bool,
     trims: bool,
@@ -79,7 +84,16 @@ impl Client for ToyClient {
             let key = op.key.clone().unwrap();
             let mut registers = self.registers.lock().unwrap();
             let now = registers.get(&key).cloned().unwrap_or_default();
+            let has_restarted = || self.load_marker.with_extension("restarted").exists();
             match (op.f, op.value.pair()) {
+                ("write" | "cas", _)
+                    if self.bug == Bug::LocksKeys && !now.is_nil() && has_restarted() =>
+                {
+                    Completion::fail(op, "the key is locked")
+                }
+                ("cas", _) if self.bug == Bug::RefusesCas && has_restarted() => {
+                    Completion::fail(op, "no cas")
+                }
                 ("write" | "cas", _) if self.reads_only => Completion::fail(op, "no writes"),
                 ("read", _) if self.trims => Completion::fail(op, trimmed_note(20_000)),
                 ("read", _) => {
@@ -136,6 +150,9 @@ impl System for Toy {
         }
         let script = match (self.bug, member) {
             (Bug::Exits, 1) => r#"until rm "$0" 2>/dev/null; do sleep 0.1; done"#,
+            (Bug::LocksKeys | Bug::RefusesCas, 0) => {
+                r#"mkdir "$0.started" || touch "$0.restarted"; exec sleep 60"#
+            }
             _ => "exec sleep 60",
         };
         Start {
@@ -177,6 +194,7 @@ impl System for Toy {
 
     fn client(&self, _number: usize) -> BoxFuture<'_, anyhow::Result<Box<dyn Client>>> {
         let client: Box<dyn Client> = Box::new(ToyClient {
+            bug: self.bug,
             reads_only: matches!(self.bug, Bug::ReadOnly | Bug::NoWrites),
             forgets: self.bug == Bug::Forgets,
             trims: self.bug == Bug::Trims,
@@ -423,6 +441,23 @@ async fn verdict_depends_on_history_exits_and_installed_faults() {
     assert!(mentions(&read_only.1, "the last write") && read_only.1.exit_code() == 1);
     assert!(mentions(&short.1, "lasted only") && short.1.exit_code() == 4);
     assert!(mentions(&flapping.1, "became epoch") && flapping.1.exit_code() == 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_and_functions_that_worked_before_a_fault_must_work_after_it() {
+    let (locked, refused) = tokio::join!(
+        run(Bug::LocksKeys, LINEARIZABLE, "kill-all"),
+        run(Bug::RefusesCas, LINEARIZABLE, "kill-all")
+    );
+    for ((result, conclusion), error) in [(locked, "the key is locked"), (refused, "no cas")] {
+        let is_named = |reasons: &[String]| {
+            reasons[0].contains("worked before") && reasons[0].ends_with(error)
+        };
+        assert!(
+            matches!(&conclusion, Conclusion::Violated(reasons) if is_named(reasons)),
+            "{result:?}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

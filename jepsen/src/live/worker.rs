@@ -2,6 +2,7 @@
 
 use super::lane::Lane;
 use super::pace::Pace;
+use super::recheck::Goals;
 use super::recorder::Recorder;
 use super::system::{Client, Completion, Op, System};
 use super::workload::{Generator, Workload};
@@ -64,6 +65,10 @@ impl Counts {
         }
     }
 
+    pub(super) fn functions(&self) -> Vec<&'static str> {
+        self.0.keys().copied().collect()
+    }
+
     /// Returns the totals (ok, fail, info) over all functions.
     pub fn sums(&self) -> (u64, u64, u64) {
         self.0
@@ -85,14 +90,19 @@ pub struct Load {
 
 /// The running workers. They stop when the load's time and the delay of the faults are over.
 pub struct Workers {
-    tasks: JoinSet<anyhow::Result<Counts>>,
+    tasks: JoinSet<anyhow::Result<Worker>>,
 }
+
+/// The workers after the load's time, with their clients and generators.
+pub struct IdleWorkers(Vec<Worker>);
 
 struct Worker {
     number: usize,
     load: Load,
     client: Box<dyn Client>,
+    workload: Arc<dyn Workload>,
     generator: Box<dyn Generator>,
+    rng: SeededRng,
     lane: Lane,
     pace: Arc<Pace>,
     counts: Counts,
@@ -102,7 +112,7 @@ impl Workers {
     pub async fn start(
         load: Load,
         system: &dyn System,
-        workload: &dyn Workload,
+        workload: &Arc<dyn Workload>,
         recorder: &Recorder,
         pace: &Arc<Pace>,
     ) -> anyhow::Result<Workers> {
@@ -113,44 +123,77 @@ impl Workers {
                 load,
                 client: system.client(number).await?,
                 generator: workload.generator(number, load.workers),
+                workload: workload.clone(),
+                rng: SeededRng::new(load.seed, Purpose::Workers, number as u64),
                 lane: Lane::new(number, load.workers, recorder),
                 pace: pace.clone(),
                 counts: Counts::default(),
             });
         }
-        let mut tasks = JoinSet::new();
-        for worker in ready {
-            tasks.spawn(worker.work());
-        }
+        let work = |mut worker: Worker| async move {
+            let (began, pace) = (Instant::now(), worker.pace.clone());
+            let end = || began + load.time + pace.delay();
+            worker.work(end, |_, _| {}).await.map(|()| worker)
+        };
+        let tasks = ready.into_iter().map(work).collect();
         Ok(Workers { tasks })
     }
 
-    pub async fn end(mut self) -> anyhow::Result<Counts> {
-        let mut counts = Counts::default();
+    pub async fn end(mut self) -> anyhow::Result<(Counts, IdleWorkers)> {
+        let (mut counts, mut idle) = (Counts::default(), Vec::new());
         while let Some(result) = self.tasks.join_next().await {
-            counts.merge(result.context("a worker panicked")??);
+            let mut worker = result.context("a worker panicked")??;
+            counts.merge(std::mem::take(&mut worker.counts));
+            idle.push(worker);
         }
-        Ok(counts)
+        Ok((counts, IdleWorkers(idle)))
+    }
+}
+
+impl IdleWorkers {
+    /// Continues the workload until the goals are met, or until the timeout.
+    pub async fn resume(self, goals: &Arc<Goals>, timeout: Duration) -> anyhow::Result<()> {
+        let began = Instant::now();
+        let work = |mut worker: Worker| {
+            let (goals, number) = (goals.clone(), worker.number);
+            async move {
+                let end = || {
+                    began
+                        + if goals.are_met() {
+                            Duration::ZERO
+                        } else {
+                            timeout
+                        }
+                };
+                let learn = |op: &Op, done: &Completion| goals.learn(number, op, done);
+                worker.work(end, learn).await.map(|()| worker)
+            }
+        };
+        let tasks = self.0.into_iter().map(work).collect();
+        Workers { tasks }.end().await.map(drop)
     }
 }
 
 impl Worker {
-    async fn work(mut self) -> anyhow::Result<Counts> {
-        let mut rng = SeededRng::new(self.load.seed, Purpose::Workers, self.number as u64);
-        let began = Instant::now();
+    async fn work(
+        &mut self,
+        end: impl Fn() -> Instant,
+        learn: impl Fn(&Op, &Completion),
+    ) -> anyhow::Result<()> {
         let interval = Duration::from_secs_f64(self.load.workers as f64 / self.load.rate);
-        let mut next = began + interval.mul_f64(rng.below(1_000) as f64 / 1_000.0);
+        let mut next = Instant::now() + interval.mul_f64(self.rng.below(1_000) as f64 / 1_000.0);
         loop {
-            sleep_until(next.min(began + self.load.time + self.pace.delay())).await;
-            if began.elapsed() >= self.load.time + self.pace.delay() {
-                return Ok(self.counts);
+            sleep_until(next.min(end())).await;
+            if Instant::now() >= end() {
+                return Ok(());
             }
-            let op = self.generator.next(&mut rng);
+            let op = self.generator.next(&mut self.rng);
             self.generator.check()?;
             let done = self.invoke(&op).await?;
             self.generator.learn(&op, &done);
+            learn(&op, &done);
             // Add jitter, so that workers do not run in lockstep. Operations missed during a fault are not made up.
-            let pause = interval.mul_f64(0.5 + rng.below(1_000) as f64 / 1_000.0);
+            let pause = interval.mul_f64(0.5 + self.rng.below(1_000) as f64 / 1_000.0);
             next = (next + pause).max(Instant::now());
         }
     }
@@ -159,7 +202,7 @@ impl Worker {
         let began = Instant::now();
         let done = self.lane.invoke(&mut *self.client, op).await?;
         self.counts.add(op.f, done.kind, began.elapsed());
-        if done.kind == Type::Ok && op.f != "read" {
+        if done.kind == Type::Ok && self.workload.writes(op.f, &op.value) {
             self.pace.on_write();
         }
         Ok(done)

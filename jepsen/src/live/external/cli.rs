@@ -1,12 +1,14 @@
 //! `test --system`: combines the flags with the system file, and starts the run. A flag overrides the file.
 
+use super::custom::Custom;
 use super::environment::Environment;
 use super::file::{Defaults, SystemFile, parse_timeout};
-use super::generator::{Custom, GeneratorCommand};
+use super::generator::GeneratorCommand;
 use super::nemesis::{self, Topology};
-use super::property::PropertyFlags;
+use super::property::{Property, PropertyFlags};
 use super::protocol::{CUSTOM, Protocol, WORKLOADS, excerpt};
 use super::system::{ExternalSystem, Settings};
+use crate::final_operations::VISIBLE_WITHIN;
 use crate::harness::{self, Options, Subject};
 use crate::sandbox::why_not_isolated;
 use crate::say;
@@ -107,9 +109,19 @@ impl SystemFlags {
                 let is_stale = property.reads == ReadGuarantee::Stale;
                 Box::new(Register::reading_after_errors().allowing_stale_reads(is_stale))
             }
-            Protocol::Custom => Box::new(custom_workload(&file, &environment, &mut options)?),
+            Protocol::Custom => {
+                let has_faults = !selections.is_empty();
+                Box::new(custom_workload(
+                    &file,
+                    &environment,
+                    &property,
+                    has_faults,
+                    &mut options,
+                )?)
+            }
             _ => workload::named(&options.workload).expect("each other protocol has a workload"),
         });
+        let failover = self.failover.or(file.failover).unwrap_or(FAILOVER);
         let settings = Settings {
             environment,
             reads: property.reads,
@@ -117,7 +129,8 @@ impl SystemFlags {
             workload: workload.clone(),
             workers: options.clients.into(),
             timeout: self.timeout.or(file.defaults.timeout).unwrap_or(TIMEOUT),
-            failover: self.failover.or(file.failover).unwrap_or(FAILOVER),
+            failover,
+            lag: file.lag.unwrap_or(VISIBLE_WITHIN).max(failover),
             startup: file.startup.unwrap_or(STARTUP),
             primary_fault: primary_fault.map(|selection| selection.name.clone()),
         };
@@ -186,6 +199,8 @@ impl SystemFlags {
 fn custom_workload(
     file: &SystemFile,
     environment: &Environment,
+    property: &Property,
+    has_faults: bool,
     options: &mut Options,
 ) -> anyhow::Result<Custom> {
     let command = file.generator.clone();
@@ -197,7 +212,9 @@ fn custom_workload(
     };
     Custom::new(
         &command,
+        property.model.as_ref().expect("`resolve` requires a model"),
         file.final_reads.iter().map(|read| read.0.clone()).collect(),
+        has_faults,
     )
 }
 

@@ -29,7 +29,8 @@ pub struct ClientSettings {
     pub environment: Environment,
     pub protocol: Protocol,
     pub timeout: Duration,
-    pub workers: usize,
+    /// The number of values of INDEX that an auxiliary client tries in turn.
+    pub indexes: usize,
     pub log_dir: PathBuf,
 }
 
@@ -195,7 +196,7 @@ impl ProgramClient {
             .get_or_insert_with(Instant::now)
             .elapsed();
         if self.rotates && failing >= ROTATE_AFTER {
-            self.index = (self.index + 1) % self.clients.settings.workers;
+            self.index = (self.index + 1) % self.clients.settings.indexes;
             self.failing_since = None;
             self.kill();
         } else if !self.rotates && failing >= self.clients.settings.timeout {

@@ -55,6 +55,8 @@ pub struct SystemFile {
     pub failover: Option<Duration>,
     #[serde(default, deserialize_with = "timeout")]
     pub startup: Option<Duration>,
+    #[serde(default, deserialize_with = "timeout")]
+    pub lag: Option<Duration>,
     #[serde(default)]
     pub env: BTreeMap<Spanned<String>, String>,
     #[serde(default)]

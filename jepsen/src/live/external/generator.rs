@@ -1,30 +1,23 @@
-//! The workload `custom`, whose requests come from the user's generator: a program that prints one request per line.
-//!
-//! Each client has its own generator, so that a client's requests can depend on its earlier ones.
+//! Runs the user's generator: a program that prints one request per line.
 
 use super::environment::Environment;
 use super::protocol::{CUSTOM, excerpt, parse_request};
-use crate::checker::history::{InputError, Operations, Value};
+use crate::checker::history::Value;
 use crate::process::{Lifetime, ProcessTree};
 use crate::rng::{Purpose, SeededRng};
-use crate::system::{Guarantees, Op};
-use crate::workload::{CheckerReport, Expectation, Generator, Interface, Workload};
-use anyhow::{Context, anyhow, bail};
+use crate::system::Op;
+use anyhow::{Context, anyhow};
+use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{ChildStdout, Stdio};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const LINE_BYTES_MAX: u64 = 64 << 10;
-/// The time that a generator has for its next request, or for all of [`OWN_REQUESTS`].
+/// The time that a generator has for its next request, or for all that are read ahead.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The number of requests for the harness's own attempts before and after the faults. They are read before the run, which
-/// also finds a broken generator early.
-const OWN_REQUESTS: usize = 10_000;
-/// Fewer of those requests are read if they are large.
-const OWN_BYTES_MAX: usize = 16 << 20;
+/// Fewer requests are read ahead if they are large.
+const AHEAD_BYTES_MAX: usize = 16 << 20;
 
 pub struct GeneratorCommand {
     pub command: String,
@@ -33,115 +26,17 @@ pub struct GeneratorCommand {
     pub seed: u64,
 }
 
-pub struct Custom {
-    /// The generators by worker, until the workers take them. They start early, because a runtime may start slowly.
-    generators: Mutex<Vec<Option<Requests>>>,
-    own_requests: Vec<Op>,
-    next_own: AtomicUsize,
-    final_reads: Vec<Op>,
-}
-
-impl Custom {
-    pub fn new(command: &GeneratorCommand, final_reads: Vec<Op>) -> anyhow::Result<Custom> {
-        let requests = Requests::start(command, command.clients)?;
-        let until = Instant::now() + TIMEOUT;
-        let (mut own_requests, mut bytes) = (Vec::new(), 0);
-        while own_requests.len() < OWN_REQUESTS && bytes < OWN_BYTES_MAX {
-            let op = requests.next(until)?;
-            bytes += op.value.size() + op.key.as_ref().map_or(0, Value::size);
-            own_requests.push(op);
-        }
-        let generators =
-            (0..command.clients).map(|index| Requests::start(command, index).map(Some));
-        // A successful read would not show that the system accepts writes.
-        let is_read = |op: &Op| final_reads.iter().any(|read| read.f == op.f);
-        let (reads, writes): (Vec<Op>, Vec<Op>) = own_requests.into_iter().partition(is_read);
-        Ok(Custom {
-            own_requests: if writes.is_empty() { reads } else { writes },
-            generators: Mutex::new(generators.collect::<anyhow::Result<_>>()?),
-            next_own: AtomicUsize::new(0),
-            final_reads,
-        })
-    }
-}
-
-impl Workload for Custom {
-    fn name(&self) -> &'static str {
-        CUSTOM
-    }
-
-    fn about(&self) -> &'static str {
-        "the requests of a generator"
-    }
-
-    /// The closest one. No client is chosen by the interface of this workload.
-    fn interface(&self) -> Interface {
-        Interface::Register
-    }
-
-    fn generator(&self, worker: usize, _workers: usize) -> Box<dyn Generator> {
-        let mut generators = self
-            .generators
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        Box::new(WorkerGenerator(
-            generators[worker]
-                .take()
-                .context("a worker has only one generator"),
-        ))
-    }
-
-    fn write(&self, _attempt: i64) -> Op {
-        let next = self.next_own.fetch_add(1, Ordering::Relaxed);
-        self.own_requests[next % self.own_requests.len()].clone()
-    }
-
-    fn last(&self) -> Vec<Op> {
-        self.final_reads.clone()
-    }
-
-    fn expectation(&self, _guarantees: Guarantees) -> Expectation {
-        Expectation::Holds
-    }
-
-    /// Only the user's model can judge these requests.
-    fn judge(&self, _: &Operations, _: Guarantees) -> Result<Vec<CheckerReport>, InputError> {
-        Err(InputError::at(0, "the workload custom needs a model"))
-    }
-}
-
-/// A running generator, or its failure.
-struct WorkerGenerator(anyhow::Result<Requests>);
-
-impl Generator for WorkerGenerator {
-    fn next(&mut self, _rng: &mut SeededRng) -> Op {
-        if let Ok(requests) = &self.0 {
-            match tokio::task::block_in_place(|| requests.next(Instant::now() + TIMEOUT)) {
-                Ok(op) => return op,
-                Err(error) => self.0 = Err(error),
-            }
-        }
-        // `check` ends the run before this operation is sent.
-        Op::new(CUSTOM, Value::Nil)
-    }
-
-    fn check(&self) -> anyhow::Result<()> {
-        match &self.0 {
-            Ok(_) => Ok(()),
-            Err(error) => bail!("{error:#}"),
-        }
-    }
-}
-
 /// The output of one generator.
-struct Requests {
+pub struct Requests {
     /// Dropped first, so that the generator is killed before it notices a closed pipe.
     _tree: ProcessTree,
     parsed: Receiver<Result<Op, String>>,
+    /// The requests that were read ahead. An error is the last.
+    ahead: VecDeque<Result<Op, String>>,
 }
 
 impl Requests {
-    fn start(generator: &GeneratorCommand, index: usize) -> anyhow::Result<Requests> {
+    pub fn start(generator: &GeneratorCommand, index: usize) -> anyhow::Result<Requests> {
         let seed = SeededRng::new(generator.seed, Purpose::Workers, index as u64).below(1 << 31);
         let environment = generator.environment.clone().with("WORKLOAD", CUSTOM);
         let environment = environment
@@ -159,22 +54,42 @@ impl Requests {
         Ok(Requests {
             _tree: tree,
             parsed,
+            ahead: VecDeque::new(),
         })
     }
 
-    fn next(&self, until: Instant) -> anyhow::Result<Op> {
-        match self
-            .parsed
-            .recv_timeout(until.saturating_duration_since(Instant::now()))
-        {
-            Ok(parsed) => {
-                parsed.map_err(|problem| anyhow!("the generator made a mistake: {problem}"))
-            }
+    pub fn next(&mut self) -> anyhow::Result<Op> {
+        let receive = |requests: &Self| requests.receive(Instant::now() + TIMEOUT);
+        let next = self.ahead.pop_front();
+        let next = next.unwrap_or_else(|| tokio::task::block_in_place(|| receive(self)));
+        next.map_err(|problem| anyhow!(problem))
+    }
+
+    /// Reads up to `count` requests without consuming them. An error is also kept for [`Requests::next`].
+    pub fn read_ahead(&mut self, count: usize) -> anyhow::Result<()> {
+        let (until, mut bytes) = (Instant::now() + TIMEOUT, 0);
+        while self.ahead.len() < count && bytes < AHEAD_BYTES_MAX {
+            let next = self.receive(until);
+            self.ahead.push_back(next.clone());
+            let op = next.map_err(|problem| anyhow!(problem))?;
+            bytes += op.value.size() + op.key.as_ref().map_or(0, Value::size);
+        }
+        Ok(())
+    }
+
+    pub fn ahead(&self) -> impl Iterator<Item = &Op> {
+        self.ahead.iter().flatten()
+    }
+
+    fn receive(&self, until: Instant) -> Result<Op, String> {
+        let timeout = until.saturating_duration_since(Instant::now());
+        match self.parsed.recv_timeout(timeout) {
+            Ok(parsed) => parsed.map_err(|it| format!("the generator made a mistake: {it}")),
             Err(RecvTimeoutError::Timeout) => {
-                bail!("the generator is too slow; it must print its requests without a delay")
+                Err("the generator is too slow; it must print its requests without a delay".into())
             }
             Err(RecvTimeoutError::Disconnected) => {
-                bail!("the generator ended; it must print requests until it is killed")
+                Err("the generator ended; it must print requests until it is killed".into())
             }
         }
     }
@@ -224,10 +139,9 @@ mod tests {
             clients: 1,
             seed: 1,
         };
-        let kept = Custom::new(&command, Vec::new())
-            .unwrap()
-            .own_requests
-            .len();
-        assert!((1..=OWN_BYTES_MAX / 60_000 + 1).contains(&kept), "{kept}");
+        let mut requests = Requests::start(&command, 0).unwrap();
+        requests.read_ahead(10_000).unwrap();
+        let kept = requests.ahead().count();
+        assert!((1..=AHEAD_BYTES_MAX / 60_000 + 1).contains(&kept), "{kept}");
     }
 }

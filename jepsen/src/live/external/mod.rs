@@ -1,12 +1,13 @@
 //! Tests a system that a TOML file describes, with clients that are programs in any language.
 //!
 //! - `cli` combines the flags with the `file`, and `nemesis` selects the faults. `init` writes an example.
-//! - `property` decides what the history must satisfy, and `generator` runs the user's own workload.
+//! - `property` decides what the history must satisfy, and `custom` is the workload of the user's `generator`.
 //! - `system` starts the servers in their `environment`. It runs the `trial` and detects `status` before the faults.
 //! - `client` speaks the `protocol` with a `program`, whose standard error goes to a `log`.
 
 pub(super) mod cli;
 mod client;
+mod custom;
 mod environment;
 mod file;
 mod generator;

@@ -46,7 +46,7 @@ pub struct Property {
     pub reads: ReadGuarantee,
     /// The level of the workload `append`.
     pub consistency: Consistency,
-    model: Option<ModelChoice>,
+    pub model: Option<ModelChoice>,
     /// The flags that select this property again, each after a space.
     pub flags: String,
 }
@@ -65,12 +65,18 @@ impl PropertyFlags {
             (_, true) => Some(Reads::Stale),
             _ => file.reads,
         };
+        let mut model = self.model(Some((file, dir)).filter(|_| is_files_workload))?;
+        // These models judge the last read as final, and allow the earlier ones to lag.
+        let allows_lag = model.as_ref().is_some_and(|choice| {
+            use ModelName::{Convergence, ExactlyOnce, SetFull};
+            matches!(choice.model, Some(Convergence | ExactlyOnce | SetFull))
+        });
         let reads = match (protocol, declared) {
             (Protocol::Sessions, _) => ReadGuarantee::Session,
             (_, Some(Reads::Stale)) | (Protocol::Set, None) => ReadGuarantee::Stale,
+            (_, None) if allows_lag => ReadGuarantee::Stale,
             _ => ReadGuarantee::Latest,
         };
-        let mut model = self.model(Some((file, dir)).filter(|_| is_files_workload))?;
         // Only the strict level requires fresh reads. A flag for the reads overrides the file's level.
         let fits_flags = |level: &Consistency| match level {
             Consistency::StrictSerializable => !self.stale_reads,
@@ -189,9 +195,9 @@ impl Property {
     }
 }
 
-struct WithModel {
-    workload: Box<dyn Workload>,
-    model: ModelChoice,
+pub struct WithModel {
+    pub workload: Box<dyn Workload>,
+    pub model: ModelChoice,
 }
 
 impl Workload for WithModel {
@@ -217,6 +223,30 @@ impl Workload for WithModel {
 
     fn write(&self, attempt: i64) -> Op {
         self.workload.write(attempt)
+    }
+
+    fn final_write(&self, attempt: i64) -> Option<Op> {
+        self.workload.final_write(attempt)
+    }
+
+    fn read_back(&self) -> Vec<Op> {
+        self.workload.read_back()
+    }
+
+    fn writes(&self, f: &str, value: &Value) -> bool {
+        self.workload.writes(f, value)
+    }
+
+    fn probe(&self, earlier: &Op, previous: Option<(&Op, &Value)>) -> Option<Op> {
+        self.workload.probe(earlier, previous)
+    }
+
+    fn on_fault(&self) {
+        self.workload.on_fault();
+    }
+
+    fn model(&self) -> Option<&ModelChoice> {
+        Some(&self.model)
     }
 
     fn find_losses(&self) -> Option<FindLosses> {

@@ -35,6 +35,8 @@ pub struct Settings {
     pub workers: usize,
     pub timeout: Duration,
     pub failover: Duration,
+    /// The time within which a write must become visible.
+    pub lag: Duration,
     pub startup: Duration,
     /// The name of a selected fault that can only target a primary.
     pub primary_fault: Option<String>,
@@ -142,6 +144,11 @@ impl ExternalSystem {
         }
     }
 
+    fn largest_group(&self) -> usize {
+        let sizes = self.servers.iter().map(|it| usize::from(it.index) + 1);
+        sizes.max().unwrap_or(1)
+    }
+
     fn clients(&self) -> &Arc<Clients> {
         self.clients.get().expect("`prepare` runs first")
     }
@@ -219,6 +226,10 @@ impl System for ExternalSystem {
         Some(self.settings.failover)
     }
 
+    fn read_lag(&self) -> Option<Duration> {
+        Some(self.settings.lag)
+    }
+
     fn start_of(&self, member: usize, hosts: &[Host]) -> Start {
         self.server_environment(member, hosts)
             .start(&self.servers[member].command, hosts[member].log.clone())
@@ -245,7 +256,7 @@ impl System for ExternalSystem {
                     .with("WORKLOAD", settings.workload.name()),
                 protocol: settings.protocol,
                 timeout: settings.timeout,
-                workers: settings.workers,
+                indexes: settings.workers.max(self.largest_group()),
                 log_dir: hosts[0].log.with_file_name(""),
             });
             self.hosts.get_or_init(|| hosts);
@@ -266,6 +277,7 @@ impl System for ExternalSystem {
                 workload,
                 lane,
                 startup: self.settings.startup,
+                lag: self.settings.lag,
             };
             let tried = trial.run(self.settings.protocol).await;
             self.clients().close().await.and(tried)?;
@@ -310,17 +322,8 @@ impl System for ExternalSystem {
     fn final_readers(&self) -> Vec<Box<dyn Client>> {
         let reader = |index| Box::new(self.clients().worker(index)) as Box<dyn Client>;
         // A client may expect an INDEX below `--clients`, or below the size of its group.
-        let largest_group = self
-            .servers
-            .iter()
-            .map(|it| usize::from(it.index) + 1)
-            .max();
-        match self
-            .servers
-            .len()
-            .min(self.settings.workers)
-            .max(largest_group.unwrap_or(1))
-        {
+        let count = self.servers.len().min(self.settings.workers);
+        match count.max(self.largest_group()) {
             1 => Vec::new(),
             count => (0..count).map(reader).collect(),
         }

@@ -198,7 +198,7 @@ fn clients(protocol: Protocol, script: &str, timeout: Duration) -> (Arc<Clients>
         },
         protocol,
         timeout,
-        workers: 2,
+        indexes: 2,
         log_dir: dir.path().into(),
     };
     (Clients::new(settings), dir)
@@ -328,6 +328,7 @@ async fn trial(name: &str, script: &str, startup: Duration) -> anyhow::Result<()
         workload,
         lane,
         startup,
+        lag: startup,
     }
     .run(protocol)
     .await
@@ -361,12 +362,14 @@ fn register_rarely_overwrites_a_key_after_an_error() {
     let workload = Register::reading_after_errors();
     let mut generator = workload.generator(0, 1);
     let mut rng = SeededRng::new(1, Purpose::Workers, 0);
+    let first = generator.next(&mut rng);
+    generator.learn(&first, &Completion::ok(first.value.clone()));
     let mut writes = 0;
     for _ in 0..1_000 {
         let op = generator.next(&mut rng);
         generator.learn(&op, &Completion::fail(&op, "down"));
-        writes += usize::from(op.f == "write");
-        assert!(op.key < workload.write(0).key);
+        writes += usize::from(op.f == "write" && op.key < first.key);
+        assert_ne!(op.key, workload.write(0).key);
     }
     assert!((1..100).contains(&writes), "{writes}");
 }

@@ -9,8 +9,9 @@ use super::retry::{RETRY_INTERVAL, Retry};
 use crate::Lane;
 use crate::checker::history::Value;
 use crate::checker::history::event::Type;
+use crate::rng::{Purpose, SeededRng};
 use crate::system::{Client, Completion, Op};
-use crate::workload::{Interface, VISIBLE_WITHIN, Workload, bank};
+use crate::workload::{Interface, Workload, bank};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -73,6 +74,8 @@ pub struct Trial<'a> {
     pub workload: &'a dyn Workload,
     pub lane: &'a mut Lane,
     pub startup: Duration,
+    /// The time within which a write must become visible.
+    pub lag: Duration,
 }
 
 impl Trial<'_> {
@@ -103,10 +106,22 @@ impl Trial<'_> {
         }
     }
 
-    /// The harness does not know what the user's functions mean, so any success will do.
+    /// Any success will do. The requests are the first of worker 0, which continues them, and so releases a lock that
+    /// the trial has acquired.
     async fn custom(&mut self) -> anyhow::Result<()> {
-        let workload = self.workload;
-        self.write(|| workload.write(0)).await.map(drop)
+        let mut generator = self.workload.generator(0, self.lane.workers);
+        let mut rng = SeededRng::new(0, Purpose::Workers, 0);
+        let mut retry = Retry::new("a successful request", self.startup);
+        loop {
+            let op = generator.next(&mut rng);
+            generator.check()?;
+            let done = self.invoke(&op).await?;
+            generator.learn(&op, &done);
+            if done.kind == Type::Ok {
+                return Ok(());
+            }
+            retry.pause(&self.client).await?;
+        }
     }
 
     async fn sessions(&mut self) -> anyhow::Result<()> {
@@ -258,7 +273,7 @@ impl Trial<'_> {
         is_expected: impl Fn(&Value) -> bool,
     ) -> anyhow::Result<Value> {
         let mut retry = Retry::new("a successful read", self.startup);
-        let (began, limit) = (Instant::now(), VISIBLE_WITHIN.min(self.startup));
+        let (began, limit) = (Instant::now(), self.lag);
         loop {
             let done = self.invoke(read).await?;
             match done.kind {
@@ -273,7 +288,7 @@ impl Trial<'_> {
             .map(request)
             .collect();
         Err(self.client.blame(&format!(
-            "the read is still wrong {limit:?} after {}; if the client is right, the system fails without any fault",
+            "the read is still wrong {limit:?} after {}; if the client is right, the system fails without any fault, or needs a longer `lag`",
             last.join(" and ")
         )))
     }

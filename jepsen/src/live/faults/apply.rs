@@ -12,6 +12,7 @@ use super::{
 };
 use crate::clock::ClockWatch;
 use crate::disk::{DiskLock, FrozenDisk};
+use crate::evidence::Onsets;
 use crate::machines::Machines;
 use crate::pace::Pace;
 use crate::recorder::Recorder;
@@ -44,6 +45,7 @@ pub(super) struct FaultInjector {
     pub(super) system: Arc<dyn System>,
     recorder: Recorder,
     stop: watch::Receiver<bool>,
+    onsets: Option<Arc<Onsets>>,
     /// Whether the system reported a primary before the first fault.
     has_primaries: Arc<OnceCell<bool>>,
     /// Locked while a member is being replaced or has lost data, so that only one member loses data at a time.
@@ -120,21 +122,23 @@ impl Nemesis {
         Nemesis::start_paced(planned, selections, machines, system, recorder, None)
     }
 
-    /// Like [`Nemesis::start`]. If the system states a failover time, `pace` can postpone the faults.
+    /// Like [`Nemesis::start`]. The pace can postpone the faults, and the onsets receive their times.
     pub(crate) fn start_paced(
         planned: Vec<PlannedFault>,
         selections: &[FaultSelection],
         machines: Arc<Machines>,
         system: Arc<dyn System>,
         recorder: Recorder,
-        pace: Option<Arc<Pace>>,
+        run: Option<(Arc<Pace>, Arc<Onsets>)>,
     ) -> Nemesis {
+        let (pace, onsets) = run.unzip();
         let (stop, stopped) = watch::channel(false);
         let injector = FaultInjector {
             machines,
             system,
             recorder,
             stop: stopped,
+            onsets,
             has_primaries: Arc::default(),
             data_loss: Arc::default(),
         };
@@ -172,21 +176,21 @@ impl FaultInjector {
         began: Instant,
         pace: Option<Arc<Pace>>,
     ) -> anyhow::Result<AppliedFault> {
-        let Some((failover, pace)) = self.system.failover_time().zip(pace) else {
+        let Some(pace) = pace else {
             self.sleep_until(began + fault.at).await;
             return self.inject(&fault, &selection.name, None, None).await;
         };
-        let has_primaries = *self
-            .has_primaries
-            .get_or_init(|| self.reports_primary())
-            .await;
+        let failover = self.system.failover_time();
+        let has_primaries = self.has_primaries.clone();
+        let has_primaries =
+            failover.is_some() && *has_primaries.get_or_init(|| self.reports_primary()).await;
         let obstacle = tokio::select! {
-            begun = pace.begin_fault(began + fault.at) => begun.err(),
+            begun = pace.begin_fault(began + fault.at, failover.is_some()) => begun.err(),
             _ = self.stop.wait_for(|stop| *stop) => Some(RUN_OVER.to_string()),
         };
-        if obstacle.is_some() {
+        let Some(failover) = failover.filter(|_| obstacle.is_none()) else {
             return self.inject(&fault, &selection.name, obstacle, None).await;
-        }
+        };
         if has_primaries && fault.kind.targets_primary() {
             pace.excluding(self.wait_for_primary(gap(failover) / 2))
                 .await;
@@ -259,6 +263,9 @@ impl FaultInjector {
                 started.description,
                 started.outcome.why()
             );
+            if let Some(onsets) = &self.onsets {
+                onsets.record(began_ns, started.started_at, &self.recorder);
+            }
             self.recorder
                 .nemesis(name, description.trim_end_matches([':', ' ']))?;
             // Count from when the fault took effect, because choosing targets may take as long as the fault itself.

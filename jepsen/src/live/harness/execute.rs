@@ -125,7 +125,7 @@ async fn run_and_report(
         store: store.clone(),
         heal_limit: run::HEAL_TIMEOUT,
     };
-    let result = run::run_with_time_limit(plan, time_limit).await;
+    let (result, evidence) = run::run_with_time_limit(plan, time_limit).await;
     let history_is_violated = result.found.iter().any(CheckerReport::is_violated);
     let conclusion = match result.conclusion(&selections) {
         // A crash or a failed recovery is not the violation that an example is meant to show.
@@ -135,7 +135,14 @@ async fn run_and_report(
         conclusion => conclusion,
     };
     warn_on_error(keep_logs(&scratch, &store));
-    report::publish(&description, &result, &conclusion, &store, load.workers);
+    report::publish_with(
+        &description,
+        &result,
+        &evidence,
+        &conclusion,
+        &store,
+        load.workers,
+    );
     Ok(description.exit_code(&conclusion))
 }
 

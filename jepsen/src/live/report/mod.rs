@@ -1,9 +1,11 @@
 //! Reports the result of a run, on the terminal, in `results.json` and in `report.html`.
 
+mod evidence;
 mod page;
 #[cfg(test)]
 mod tests;
 
+use super::evidence::Evidence;
 use super::faults::AppliedFault;
 use super::run::{Conclusion, RunResult};
 use super::workload::CheckerReport;
@@ -53,15 +55,29 @@ pub fn publish(
     store: &Path,
     workers: usize,
 ) {
-    let (summary, html) = page::render(description, result, conclusion, store, workers);
+    let evidence = &Evidence::default();
+    publish_with(description, result, evidence, conclusion, store, workers);
+}
+
+/// Like [`publish`], with the counts of the evidence.
+pub(super) fn publish_with(
+    description: &RunDescription,
+    result: &RunResult,
+    evidence: &Evidence,
+    conclusion: &Conclusion,
+    store: &Path,
+    workers: usize,
+) {
+    let (summary, html) = page::render(description, result, evidence, conclusion, store, workers);
     let mut results = json(description, result, conclusion);
+    evidence::add_to_json(evidence, result, &mut results);
     results["summary"] = json!(summary);
     save(&store.join(RESULTS), &format!("{results:#}"));
     let has_page = save(&store.join(PAGE), &html);
 
-    print_observations(description, result, store);
+    print_observations(description, result, evidence, store);
     say!("\n{summary}");
-    print_verdict(description, result, conclusion);
+    print_verdict(description, result, evidence, conclusion);
     say!("store: {}", store.display());
     say!("repeat: {}", description.repeat);
     if has_page {
@@ -77,7 +93,7 @@ pub fn print(
     conclusion: &Conclusion,
     store: &Path,
 ) {
-    print_observations(description, result, store);
+    print_observations(description, result, &Evidence::default(), store);
     let expectation = result.expectation().name();
     say!("verdict: {} ({expectation})", conclusion.name());
     for reason in conclusion.reasons() {
@@ -94,15 +110,25 @@ fn save(path: &Path, text: &str) -> bool {
         .is_ok()
 }
 
-fn print_observations(description: &RunDescription, result: &RunResult, store: &Path) {
+fn print_observations(
+    description: &RunDescription,
+    result: &RunResult,
+    evidence: &Evidence,
+    store: &Path,
+) {
     say!(
         "{}: {}; {}",
         description.workload,
         description.setting,
         description.network
     );
-    for applied in &result.faults {
-        say!("  {}", describe_fault(applied));
+    for (index, applied) in result.faults.iter().enumerate() {
+        let counts = evidence::of_fault(evidence, index).map(|it| format!("; evidence: {it}"));
+        say!(
+            "  {}{}",
+            describe_fault(applied),
+            counts.unwrap_or_default()
+        );
     }
     let (ok, fail, info) = result.counts.sums();
     let rate = (ok + fail + info) as f64 / result.worked.as_secs_f64().max(1e-9);
@@ -113,6 +139,9 @@ fn print_observations(description: &RunDescription, result: &RunResult, store: &
             ok + fail + info,
             result.worked.as_secs_f64()
         );
+    }
+    for line in evidence::of_traffic(evidence) {
+        say!("  all {line}");
     }
     for (f, counted) in &result.counts.0 {
         let ms = |quantile| counted.took.value_at_quantile(quantile) as f64 / 1e3;
@@ -143,7 +172,7 @@ fn print_observations(description: &RunDescription, result: &RunResult, store: &
             result.judging.as_secs_f64()
         );
         if !report.lines.is_empty() {
-            say!("  evidence in history.jsonl:");
+            say!("  proof in history.jsonl:");
             print_lines(&store.join("history.jsonl"), &report.lines);
         }
     }
@@ -153,7 +182,12 @@ fn print_observations(description: &RunDescription, result: &RunResult, store: &
     }
 }
 
-fn print_verdict(description: &RunDescription, result: &RunResult, conclusion: &Conclusion) {
+fn print_verdict(
+    description: &RunDescription,
+    result: &RunResult,
+    evidence: &Evidence,
+    conclusion: &Conclusion,
+) {
     let words = verdict_words(description, conclusion);
     match description.expect_violation {
         true => say!("verdict: {words}"),
@@ -167,6 +201,9 @@ fn print_verdict(description: &RunDescription, result: &RunResult, conclusion: &
                 report.property
             ),
             _ => say!("  property: {}; {operations} judged", report.property),
+        }
+        if let Some(counts) = evidence.of_checker(report.checker) {
+            say!("  evidence: {}", evidence::of_property(counts));
         }
         for caveat in report.caveats() {
             say!("  warning: {caveat}");
@@ -289,6 +326,11 @@ pub fn json(description: &RunDescription, result: &RunResult, conclusion: &Concl
         Some(Err(problem)) => json!({"not": problem}),
         None => Value::Null,
     };
+    let last = match &result.last {
+        Some(Ok(reads)) => json!({"reads": reads}),
+        Some(Err(problem)) => json!({"not": problem}),
+        None => Value::Null,
+    };
     json!({
         "verdict": conclusion.name(),
         "exit_code": description.exit_code(conclusion),
@@ -310,6 +352,7 @@ pub fn json(description: &RunDescription, result: &RunResult, conclusion: &Concl
             "last_lines": crash.last_lines,
         })).collect::<Vec<_>>(),
         "healed": healed,
+        "final_operations": last,
         "inspected": result.inspected,
         "traffic": result.traffic.map(|traffic| json!({
             "packets": traffic.packets,

@@ -4,6 +4,7 @@ use super::{RunDescription, verdict_words};
 use crate::checker::history::{History, ReadOptions};
 use crate::checker::page::{Checked, Effect, Fault, Page, Run, Status, sentence};
 use crate::checker::{CheckResult, Verdict};
+use crate::evidence::Evidence;
 use crate::faults::{AppliedFault, FaultOutcome};
 use crate::run::{Conclusion, RunResult};
 use crate::workload::CheckerReport;
@@ -13,6 +14,7 @@ use std::path::Path;
 pub fn render(
     description: &RunDescription,
     result: &RunResult,
+    evidence: &Evidence,
     conclusion: &Conclusion,
     store: &Path,
     workers: usize,
@@ -69,7 +71,7 @@ pub fn render(
                     (at_ns, names)
                 })
                 .collect(),
-            notes: notes(result, conclusion),
+            notes: notes(result, evidence, conclusion),
             files: files(store),
             repeat: Some(description.repeat.clone()),
         },
@@ -107,7 +109,7 @@ fn summary(result: &RunResult, conclusion: &Conclusion, checked: Option<&Checked
     }
 }
 
-fn notes(result: &RunResult, conclusion: &Conclusion) -> Vec<String> {
+fn notes(result: &RunResult, evidence: &Evidence, conclusion: &Conclusion) -> Vec<String> {
     let logs = result.crashes.iter().map(|crash| {
         format!(
             "The log of {} before it exited at {:.1} s:\n{}",
@@ -118,6 +120,7 @@ fn notes(result: &RunResult, conclusion: &Conclusion) -> Vec<String> {
     });
     super::problems(result, conclusion)
         .into_iter()
+        .chain(super::evidence::note(evidence, result))
         .chain(logs)
         .collect()
 }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::checker::history::{Operations, Value as Datum, read};
 use crate::checker::set_full;
+use crate::evidence::PropertyEvidence;
 use crate::recorder::record;
 use crate::system::{Completion, Op};
 use crate::workload::Expectation;
@@ -76,6 +77,35 @@ fn an_allowed_violation_is_neither_hidden_nor_blamed_for_a_failure() {
         results["summary"],
         "The system failed: the replicas differ."
     );
+}
+
+#[test]
+fn the_evidence_of_each_fault_is_in_the_results_and_on_the_page() {
+    let store = tempfile::tempdir().unwrap();
+    let mut result = lossy_run(store.path(), Expectation::Open);
+    result.faults = crate::testing::history("kill; read - - -").1;
+    let evidence = Evidence {
+        properties: vec![PropertyEvidence {
+            checker: "set-full",
+            total: 7,
+            by_fault: vec![Some(7)],
+        }],
+        traffic: None,
+    };
+    let (description, conclusion) = (RunDescription::default(), Conclusion::AsPromised);
+    publish_with(
+        &description,
+        &result,
+        &evidence,
+        &conclusion,
+        store.path(),
+        2,
+    );
+    let text = |name| std::fs::read_to_string(store.path().join(name)).unwrap();
+    let results: Value = serde_json::from_str(&text(RESULTS)).unwrap();
+    assert_eq!(results["checkers"][0]["evidence"], 7);
+    assert_eq!(results["faults"][0]["evidence"], json!({"set-full": 7}));
+    assert!(text(PAGE).contains("kill-all at 0.0 s: 7 for set-full"));
 }
 
 #[test]

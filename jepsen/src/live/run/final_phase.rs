@@ -1,17 +1,21 @@
 //! The end of a run: heals the machines, waits until the system has recovered, and runs the final operations.
 
 use super::{POLL_INTERVAL, RunResult};
+use crate::check::read_history;
 use crate::faults::{self, AppliedFault, FaultOutcome};
 use crate::final_operations::{FINAL_WRITE_TIMEOUT, FinalOperations};
 use crate::lane::Lane;
 use crate::machines::Machines;
 use crate::note;
+use crate::recheck::{Clients, Recheck};
 use crate::recorder::Recorder;
 use crate::system::System;
 use crate::trimmed_log::TrimCauses;
+use crate::worker::IdleWorkers;
 use crate::workload::Workload;
 use anyhow::Context;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -27,7 +31,7 @@ const HEAL_FAILOVERS: u32 = 6;
 /// The phase after the workload: healing, waiting for recovery, final operations and inspection.
 pub(super) struct FinalPhase<'a> {
     pub system: &'a dyn System,
-    pub workload: &'a dyn Workload,
+    pub workload: &'a Arc<dyn Workload>,
     pub history: PathBuf,
     /// The members that listened before the faults. Empty if only the system decides whether it is healthy.
     pub listening: Vec<usize>,
@@ -70,6 +74,7 @@ impl FinalPhase<'_> {
         &self,
         machines: &Machines,
         recorder: &Recorder,
+        workers: IdleWorkers,
         lane: &mut Lane,
         result: &mut RunResult,
     ) -> anyhow::Result<()> {
@@ -88,15 +93,20 @@ impl FinalPhase<'_> {
         let problem = healed.as_ref().err().map_or("", String::as_str);
         recorder.nemesis("whole", problem)?;
         result.healed = Some(healed);
+        let Recheck { probes, goals } = self.plan_recheck(recorder, lane.workers, result).await?;
+        let goals = Arc::new(goals);
+        workers.resume(&goals, self.recovery.write_timeout).await?;
+        goals.report(result);
         let operations = FinalOperations {
             system: self.system,
-            workload: self.workload,
+            workload: &**self.workload,
             lane,
             recorder,
             history: self.history.clone(),
             trim_causes: TrimCauses::of(result, machines.hosts()),
+            write_timeout: self.recovery.write_timeout,
         };
-        let state = operations.run(self.recovery.write_timeout).await;
+        let state = operations.run(&probes).await;
         let inspected = self.system.inspect().await.context("the final inspection");
         // Keep the findings of each step even if the other one failed.
         result.inspected = inspected.as_ref().map_or(Vec::new(), Vec::clone);
@@ -106,6 +116,25 @@ impl FinalPhase<'_> {
             state.reads
         }));
         inspected.map(|_| ())
+    }
+
+    async fn plan_recheck(
+        &self,
+        recorder: &Recorder,
+        workers: usize,
+        result: &RunResult,
+    ) -> anyhow::Result<Recheck> {
+        recorder.flush().await?;
+        let servers = self.system.final_readers().len();
+        let (path, workload) = (self.history.clone(), self.workload.clone());
+        let (faults, functions) = (result.faults.clone(), result.counts.functions());
+        let plan = move || {
+            let (history, clients) = (read_history(&path)?, Clients { workers, servers });
+            Ok(Recheck::plan(
+                &history, &*workload, clients, &faults, &functions,
+            ))
+        };
+        tokio::task::spawn_blocking(plan).await?
     }
 
     /// Waits until the system has been healthy and unchanged for the settle time, and returns the start of that period.

@@ -9,7 +9,8 @@ mod result;
 pub(super) use final_phase::Recovery;
 pub use result::{Conclusion, Crash, RunResult};
 
-use super::check::check_history;
+use super::check::{check_history, read_history};
+use super::evidence::{Evidence, Onsets, Timeline};
 use super::failovers::{Failovers, PrimarySampler};
 use super::faults::{self, FaultSelection, Nemesis};
 use super::lane::Lane;
@@ -18,7 +19,7 @@ use super::pace::Pace;
 use super::recorder::{self, Recorder};
 use super::supervisor::Supervisor;
 use super::system::System;
-use super::worker::{Load, Workers};
+use super::worker::{IdleWorkers, Load, Workers};
 use super::workload::Workload;
 use crate::note;
 use anyhow::{Context, anyhow, bail};
@@ -53,26 +54,31 @@ pub struct RunPlan {
 
 /// Executes a run. Errors of the harness are part of the result.
 pub async fn run(plan: RunPlan) -> RunResult {
-    run_with_time_limit(plan, None).await
+    run_with_time_limit(plan, None).await.0
 }
 
-/// Like [`run`], with a time limit for checking the history.
-pub(super) async fn run_with_time_limit(plan: RunPlan, time_limit: Option<Duration>) -> RunResult {
+/// Like [`run`], with a time limit for checking the history. Also returns the evidence.
+pub(super) async fn run_with_time_limit(
+    plan: RunPlan,
+    time_limit: Option<Duration>,
+) -> (RunResult, Evidence) {
     let mut result = RunResult {
         expectation: Some(plan.workload.expectation(plan.system.guarantees())),
         ..RunResult::default()
     };
-    if let Err(error) = run_phases(plan, time_limit, &mut result).await {
+    let evidence = run_phases(plan, time_limit, &mut result).await;
+    let evidence = evidence.unwrap_or_else(|error| {
         result.broken.push(format!("{error:#}"));
-    }
-    result
+        Evidence::default()
+    });
+    (result, evidence)
 }
 
 async fn run_phases(
     plan: RunPlan,
     time_limit: Option<Duration>,
     result: &mut RunResult,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Evidence> {
     let RunPlan {
         system,
         workload,
@@ -119,26 +125,35 @@ async fn run_phases(
     );
 
     let timeout = Recovery::new(heal_timeout, system.failover_time(), &[]).timeout;
+    let onsets = Arc::new(Onsets::new(workload.clone()));
     let phase = FaultPhase {
         system: &system,
-        workload: &*workload,
+        workload: &workload,
+        onsets: onsets.clone(),
         selections: &selections,
         load,
         pace: Arc::new(Pace::new(timeout)),
         store: &store,
     };
+    let began_ns = recorder.now_ns();
     let outcome = run_workload(phase, &machines, &recorder, result).await;
+    let timeline = Timeline {
+        onsets: onsets.of(&result.faults),
+        workload_ns: began_ns..recorder.now_ns(),
+    };
     // After an error, skip the final phase but still check what was recorded.
     let finale = match outcome {
-        Ok(()) => {
+        Ok(workers) => {
             let phase = FinalPhase {
                 system: &*system,
-                workload: &*workload,
+                workload: &workload,
                 history: store.join(recorder::HISTORY),
                 listening,
                 recovery: Recovery::new(heal_timeout, system.failover_time(), &result.faults),
             };
-            phase.finish(&machines, &recorder, &mut lane, result).await
+            phase
+                .finish(&machines, &recorder, workers, &mut lane, result)
+                .await
         }
         Err(error) => Err(error),
     };
@@ -177,7 +192,8 @@ async fn run_phases(
     let began = Instant::now();
     let guarantees = system.guarantees();
     let totals = result.counts.sums();
-    let check = move || check_history(history, guarantees, workload, time_limit, totals);
+    let (path, checked) = (history.clone(), workload.clone());
+    let check = move || check_history(path, guarantees, checked, time_limit, totals);
     let reports = tokio::task::spawn_blocking(check)
         .await
         .context("the checker panicked")?;
@@ -187,13 +203,31 @@ async fn run_phases(
         .broken
         .extend(errors.map(|error| format!("{error:#}")));
     result.found.splice(..0, reports?);
-    Ok(())
+    assess_evidence(history, workload, timeline, result).await
+}
+
+async fn assess_evidence(
+    history: PathBuf,
+    workload: Arc<dyn Workload>,
+    timeline: Timeline,
+    result: &mut RunResult,
+) -> anyhow::Result<Evidence> {
+    let mut assessed = std::mem::take(result);
+    let assess = move || {
+        let evidence = read_history(&history)
+            .and_then(|history| Evidence::assess(&history, &*workload, &timeline, &mut assessed));
+        (assessed, evidence)
+    };
+    let evidence;
+    (*result, evidence) = tokio::task::spawn_blocking(assess).await?;
+    evidence.context("counting the evidence")
 }
 
 /// The phase in which the workload runs under faults.
 struct FaultPhase<'a> {
     system: &'a Arc<dyn System>,
-    workload: &'a dyn Workload,
+    workload: &'a Arc<dyn Workload>,
+    onsets: Arc<Onsets>,
     selections: &'a [FaultSelection],
     load: Load,
     pace: Arc<Pace>,
@@ -205,10 +239,11 @@ async fn run_workload(
     machines: &Arc<Machines>,
     recorder: &Recorder,
     result: &mut RunResult,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<IdleWorkers> {
     let FaultPhase {
         system,
         workload,
+        onsets,
         selections,
         load,
         pace,
@@ -230,7 +265,7 @@ async fn run_workload(
         machines.clone(),
         system.clone(),
         recorder.clone(),
-        Some(pace.clone()),
+        Some((pace.clone(), onsets)),
     );
     let beside = async {
         tokio::select! {
@@ -239,7 +274,7 @@ async fn run_workload(
             never = pace.extend_workload(began + load.time) => match never {},
         }
     };
-    let (counts, beside) = tokio::join!(workers.end(), beside);
+    let (ended, beside) = tokio::join!(workers.end(), beside);
     result.worked = began.elapsed();
     // Heal all faults first, even if the workers failed.
     let (faults, errors) = nemesis.end().await;
@@ -247,8 +282,9 @@ async fn run_workload(
     result
         .broken
         .extend(errors.iter().map(|error| format!("{error:#}")));
-    result.counts = counts?;
-    beside
+    let (counts, workers) = ended?;
+    result.counts = counts;
+    beside.map(|()| workers)
 }
 
 /// Waits until any process exits, and returns its name and last log lines.

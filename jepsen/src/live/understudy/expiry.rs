@@ -3,11 +3,12 @@
 use super::clients::check_written;
 use crate::checker::history::Value;
 use crate::system::{Completion, Op};
+use crate::workload::expiry::is_long_lived;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use understudy_client::{Error, Namespace, ObjectWithExpiry, OpResult, ReadLevel};
 
-/// How long the final operation waits for the deletions; far more than the longest time to live.
+/// How long the final operation waits for the deletions; far more than the time to live of a short-lived object.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -55,8 +56,8 @@ pub async fn invoke(
     }))
 }
 
-/// Waits until no object has a time to live, and returns the keys of all objects. A scan does not delete due objects as
-/// a read does, so the primaries have to find them by themselves.
+/// Waits until no short-lived object has a time to live, and returns the keys of all objects. A scan does not delete due
+/// objects as a read does, so the primaries have to find them by themselves.
 async fn remaining(namespace: &Namespace) -> Result<Value, Error> {
     let until = Instant::now() + EXPIRY_TIMEOUT;
     loop {
@@ -65,11 +66,14 @@ async fn remaining(namespace: &Namespace) -> Result<Value, Error> {
         while let Some(page) = scan.next_page_with_expiry().await? {
             objects.extend(page.objects);
         }
-        if objects.iter().all(|it| it.expiry.is_none()) || Instant::now() >= until {
-            let key = |found: &ObjectWithExpiry| {
-                let name = String::from_utf8_lossy(&found.object.key);
-                name.parse().map_or(Value::text(&name), Value::Int)
-            };
+        let key = |found: &ObjectWithExpiry| {
+            let name = String::from_utf8_lossy(&found.object.key);
+            name.parse().map_or(Value::text(&name), Value::Int)
+        };
+        let stays = |it: &ObjectWithExpiry| {
+            it.expiry.is_none() || key(it).as_int().is_some_and(is_long_lived)
+        };
+        if objects.iter().all(stays) || Instant::now() >= until {
             return Ok(Value::List(objects.iter().map(key).collect()));
         }
         sleep(POLL_INTERVAL).await;

@@ -442,6 +442,16 @@ impl System for Understudy {
         Box::pin(self.client_of(number, ReadLevel::Primary))
     }
 
+    /// An etcd client stays with one node. The library's clients choose their nodes themselves, and `inspect` compares
+    /// the replicas instead.
+    fn final_readers(&self) -> Vec<Box<dyn Client>> {
+        let Some(nodes) = self.nodes.get() else {
+            return Vec::new();
+        };
+        let reader = |number| nodes.client(number, self.plan.interface, false);
+        (0..self.plan.nodes).map(reader).collect()
+    }
+
     fn holders(&self, role: Role) -> BoxFuture<'_, anyhow::Result<Vec<usize>>> {
         Box::pin(async move {
             let cluster = self.admin_client()?.cluster();

@@ -3,6 +3,7 @@
 //! Lists form groups, each with its own key tag, so that several shards get work. A transaction stays within one group.
 //! A client that leaves out the tags makes transactions across shards.
 
+use super::access;
 use super::{CheckerReport, Expectation, FindLosses, Generator, Interface, Workload, durability};
 use crate::checker::elle::{Consistency, list_append};
 use crate::checker::history::{InputError, Operations, Value};
@@ -31,6 +32,13 @@ impl Append {
             level: Some(level),
             ..Append::default()
         }
+    }
+
+    fn append_to(&self, list: i64) -> Op {
+        let state = &self.shared[list.rem_euclid(GROUPS) as usize];
+        let number = state.appends.fetch_add(1, Ordering::Relaxed);
+        let step = step("append", list, Value::Int(number + 1));
+        Op::new("txn", Value::List(vec![step]))
     }
 }
 
@@ -102,11 +110,16 @@ impl Workload for Append {
 
     fn write(&self, attempt: i64) -> Op {
         let group = attempt.rem_euclid(GROUPS);
-        let state = &self.shared[group as usize];
-        let list = list_number(group, state.first_list());
-        let number = state.appends.fetch_add(1, Ordering::Relaxed);
-        let step = step("append", list, Value::Int(number + 1));
-        Op::new("txn", Value::List(vec![step]))
+        self.append_to(list_number(group, self.shared[group as usize].first_list()))
+    }
+
+    fn probe(&self, earlier: &Op, previous: Option<(&Op, &Value)>) -> Option<Op> {
+        let step = access::steps(earlier.f, &earlier.value)?.pop()?;
+        let list = step.key.as_int()?;
+        previous.is_none().then(|| match step.name {
+            "append" => self.append_to(list),
+            _ => earlier.clone(),
+        })
     }
 
     fn find_losses(&self) -> Option<FindLosses> {

@@ -86,6 +86,28 @@ impl Workload for Bank {
         transfer(from, (from + 1) % ACCOUNTS, 1)
     }
 
+    /// Moves 1 from the payer of `earlier` to the richest other account, or back if the payer has nothing.
+    fn probe(&self, earlier: &Op, previous: Option<(&Op, &Value)>) -> Option<Op> {
+        let Some((op, balances)) = previous else {
+            return Some(read());
+        };
+        let payer = earlier.value.get("from").filter(|_| op.f == "read")?;
+        let (payer, Value::Map(balances)) = (payer.as_int()?, balances) else {
+            return None;
+        };
+        let balance = |account: &i64| {
+            let entry = balances.iter().find(|it| it.0 == Value::Int(*account));
+            entry.and_then(|(_, balance)| balance.as_int())
+        };
+        let richest = (0..ACCOUNTS)
+            .filter(|it| *it != payer)
+            .max_by_key(balance)?;
+        Some(match balance(&payer) > Some(0) {
+            true => transfer(payer, richest, 1),
+            false => transfer(richest, payer, 1),
+        })
+    }
+
     fn find_losses(&self) -> Option<FindLosses> {
         Some(durability::lost_transfers)
     }

@@ -66,6 +66,10 @@ impl Workload for Counter {
         self.op("add", Value::Int(1))
     }
 
+    fn probe(&self, earlier: &Op, previous: Option<(&Op, &Value)>) -> Option<Op> {
+        previous.is_none().then(|| earlier.clone())
+    }
+
     fn find_losses(&self) -> Option<FindLosses> {
         Some(durability::lost_adds)
     }

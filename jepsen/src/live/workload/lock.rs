@@ -2,7 +2,7 @@
 //! expire.
 //!
 //! Most operations are reads of the holder, each of which shows whether a lease still existed. At the end every lock is
-//! acquired once more, which detects a lease that never expires.
+//! acquired once more, which detects a lease that never expires, and gives a token that must exceed all earlier ones.
 
 use super::{CheckerReport, Expectation, Generator, Interface, Workload};
 use crate::checker::history::event::Type;
@@ -91,9 +91,22 @@ impl Workload for Lock {
         Op::keyed("acquire", LOCKS + attempt, Value::Nil)
     }
 
+    /// Acquires, renews and releases the lock, whatever the function.
+    fn probe(&self, earlier: &Op, previous: Option<(&Op, &Value)>) -> Option<Op> {
+        let (f, value) = match previous.map(|(op, result)| (op.f, &op.value, result)) {
+            None if earlier.f == "read" => ("read", Value::Nil),
+            None => ("acquire", Value::Nil),
+            Some(("acquire", _, grant)) => ("renew", grant.elements()?.first()?.clone()),
+            Some(("renew", holder, _)) => ("release", holder.clone()),
+            Some(_) => return None,
+        };
+        let key = earlier.key.clone();
+        Some(Op { f, key, value })
+    }
+
     fn last(&self) -> Vec<Op> {
-        let acquire = |lock| Op::keyed("acquire", lock, Value::Nil);
-        (0..LOCKS).map(acquire).collect()
+        let read = |lock| Op::keyed("read", lock, Value::Nil);
+        (0..LOCKS).map(read).collect()
     }
 
     fn expectation(&self, guarantees: Guarantees) -> Expectation {

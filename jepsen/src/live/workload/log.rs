@@ -95,6 +95,13 @@ impl Workload for Log {
         Op::new("request", Value::Int(request))
     }
 
+    fn probe(&self, earlier: &Op, previous: Option<(&Op, &Value)>) -> Option<Op> {
+        previous.is_none().then(|| match earlier.f {
+            "request" => self.write(0),
+            _ => earlier.clone(),
+        })
+    }
+
     fn last(&self) -> Vec<Op> {
         let followers = 0..if self.followed { FOLLOWERS } else { 0 };
         let reads = followers.chain([LOG]);

@@ -3,13 +3,14 @@
 //! A workload is independent of the system. It runs against any implementation of [`System`](super::system::System)
 //! whose clients support the workload's functions, which are the kinds of operation, such as `read`.
 
+pub(super) mod access;
 mod append;
 pub(super) mod bank;
 mod bank_model;
 mod cautious;
 mod counter;
 pub(super) mod durability;
-mod expiry;
+pub(super) mod expiry;
 mod lock;
 mod log;
 mod register;
@@ -17,8 +18,9 @@ mod results;
 mod rollout;
 mod sessions;
 mod set;
-mod stale_register;
+pub(super) mod stale_register;
 mod watch;
+mod write_once;
 
 pub(super) use append::Append;
 pub use append::list_key;
@@ -35,12 +37,10 @@ pub use set::ELEMENT_PREFIX;
 pub use watch::WATCHED_PREFIX;
 
 use super::system::{Completion, Guarantees, Op};
-use crate::checker::history::{InputError, Operations};
+use crate::checker::cli::ModelChoice;
+use crate::checker::history::{InputError, Operations, Value};
 use crate::rng::SeededRng;
-use std::time::{Duration, Instant};
-
-/// The time within which a write must become visible. Far longer than the replication lag of a healthy system.
-pub(super) const VISIBLE_WITHIN: Duration = Duration::from_secs(10);
+use std::time::Instant;
 
 /// The set of functions that a workload requires from a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -130,9 +130,44 @@ pub trait Workload: Send + Sync {
     /// Returns a write like the generator's, a new one for each attempt. One of them must succeed after the faults.
     fn write(&self, attempt: i64) -> Op;
 
-    /// The final operations. They run in order after the faults, once the operation from `write` has succeeded. Each is
-    /// retried if it fails.
+    /// Like `write`, for the first write after the faults. `None` if a correct system may refuse every such write.
+    fn final_write(&self, attempt: i64) -> Option<Op> {
+        Some(self.write(attempt))
+    }
+
+    /// The final reads. They run in order at each server, as the last operations of the run. Each is retried if it fails.
     fn last(&self) -> Vec<Op>;
+
+    /// Reads of written data that run at each server after the faults, before the final write and the probes overwrite
+    /// it. They may fail. They also replace the final reads if `last` is empty.
+    fn read_back(&self) -> Vec<Op> {
+        Vec::new()
+    }
+
+    /// Whether a request with this function and argument may change the state.
+    fn writes(&self, f: &str, value: &Value) -> bool {
+        match access::steps(f, value) {
+            Some(steps) => steps.iter().any(|step| !access::is_read(step.name)),
+            None => !access::is_read(f),
+        }
+    }
+
+    /// Returns the next operation of a probe, or `None` after its last. A probe shows that the function of `earlier`
+    /// still works on its key. A correct system that has recovered must accept all of its operations.
+    ///
+    /// `previous` is the probe's last operation with its result. After a failure, the probe begins again. If a function
+    /// has no probe, the workers continue after the faults until it has succeeded again.
+    fn probe(&self, earlier: &Op, previous: Option<(&Op, &Value)>) -> Option<Op> {
+        (previous.is_none() && !self.writes(earlier.f, &earlier.value)).then(|| earlier.clone())
+    }
+
+    /// Called when a fault has taken effect.
+    fn on_fault(&self) {}
+
+    /// The user's model, if it replaces the workload's own checkers.
+    fn model(&self) -> Option<&ModelChoice> {
+        None
+    }
 
     /// Returns the function that compares the final reads of one server with the acknowledged writes.
     fn find_losses(&self) -> Option<FindLosses> {

@@ -3,8 +3,9 @@
 //!
 //! A few keys are in use at a time, each for a bounded number of operations, because operations with unknown outcomes
 //! make the search expensive for a long-lived key. At the end all keys are read, so that a lost write is detected
-//! however old it is.
+//! however old it is. Some writes go to keys that are never overwritten.
 
+use super::write_once::{WriteOnce, is_write_once};
 use super::{
     CheckerReport, Expectation, FindLosses, Generator, Interface, Workload, durability,
     stale_register,
@@ -63,6 +64,7 @@ impl Register {
 struct Shared {
     /// The keys whose last operation ended with an error, if the workload tracks them.
     suspects: Option<Mutex<BTreeSet<i64>>>,
+    write_once: WriteOnce,
     operations: AtomicI64,
     value: AtomicI64,
     /// The last value that any worker saw, by key. A compare-and-set expects this value, or it would almost never
@@ -74,6 +76,10 @@ impl Shared {
     /// The first key of the window in use.
     fn first_key(&self) -> i64 {
         self.operations.load(Ordering::Relaxed) / OPERATIONS_PER_KEY
+    }
+
+    fn new_value(&self) -> Value {
+        Value::Int(self.value.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
     fn suspects(&self) -> Option<MutexGuard<'_, BTreeSet<i64>>> {
@@ -96,10 +102,13 @@ struct WorkerGenerator {
 
 impl Generator for WorkerGenerator {
     fn next(&mut self, rng: &mut SeededRng) -> Op {
+        let fresh = || self.shared.new_value();
+        if let Some(key) = self.shared.write_once.next_key(rng) {
+            return Op::keyed("write", key, fresh());
+        }
         self.shared.operations.fetch_add(1, Ordering::Relaxed);
         let first = self.shared.first_key();
         let key = first + rng.below(KEYS as u64) as i64;
-        let fresh = || Value::Int(self.shared.value.fetch_add(1, Ordering::Relaxed) + 1);
         let weights = match self.shared.suspects() {
             Some(suspects) if suspects.contains(&key) => WEIGHTS_AFTER_ERROR,
             _ => WEIGHTS,
@@ -117,7 +126,9 @@ impl Generator for WorkerGenerator {
     }
 
     fn learn(&mut self, op: &Op, done: &Completion) {
-        let Some(key) = op.key.as_ref().and_then(Value::as_int) else {
+        self.shared.write_once.learn(op, done);
+        let key = op.key.as_ref().and_then(Value::as_int);
+        let Some(key) = key.filter(|_| !is_write_once(op)) else {
             return;
         };
         if let Some(mut suspects) = self.shared.suspects() {
@@ -157,9 +168,23 @@ impl Workload for Register {
     }
 
     fn write(&self, _attempt: i64) -> Op {
-        let value = self.shared.value.fetch_add(1, Ordering::Relaxed) + 1;
+        let value = self.shared.new_value();
         // The key is beyond the window, so that this write hides no loss from the final reads.
-        Op::keyed("write", self.shared.first_key() + KEYS, Value::Int(value))
+        Op::keyed("write", self.shared.first_key() + KEYS, value)
+    }
+
+    /// A `cas` expects the value that the probe has just written, because a read may be stale. A register that was
+    /// written once gets a `cas` of its old value first: with stale reads, only that shows the order of the updates.
+    fn probe(&self, earlier: &Op, previous: Option<(&Op, &Value)>) -> Option<Op> {
+        let cas = |old: &Value| Value::List(vec![old.clone(), self.shared.new_value()]);
+        let (f, value) = match (earlier.f, previous.map(|(op, result)| (op.f, result))) {
+            (f, None) if f == "read" || is_write_once(earlier) => ("read", Value::Nil),
+            (_, None) | ("write", Some(("cas", _))) => ("write", self.shared.new_value()),
+            ("write", Some(("read", old))) | ("cas", Some(("write", old))) => ("cas", cas(old)),
+            _ => return None,
+        };
+        let key = earlier.key.clone();
+        Some(Op { f, key, value })
     }
 
     fn find_losses(&self) -> Option<FindLosses> {
@@ -169,7 +194,8 @@ impl Workload for Register {
     fn last(&self) -> Vec<Op> {
         let end = self.shared.first_key() + KEYS + 1;
         let keys = (end - READ_LAST_MAX).max(0)..end;
-        keys.map(|key| Op::keyed("read", key, Value::Nil)).collect()
+        let reads = keys.map(|key| Op::keyed("read", key, Value::Nil));
+        reads.chain(self.shared.write_once.reads()).collect()
     }
 
     fn expectation(&self, guarantees: Guarantees) -> Expectation {

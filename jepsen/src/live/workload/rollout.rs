@@ -177,6 +177,15 @@ impl Workload for Rollout {
         update("consent", changes.collect())
     }
 
+    fn probe(&self, earlier: &Op, previous: Option<(&Op, &Value)>) -> Option<Op> {
+        let (None, Value::Map(changes)) = (previous, &earlier.value) else {
+            return None;
+        };
+        let keys = changes.iter().map(|(key, _)| key.to_plain_string());
+        let changes = keys.map(|key| (key, self.shared.value(0)));
+        Some(update(earlier.f, changes.collect()))
+    }
+
     fn last(&self) -> Vec<Op> {
         let subscribers = 1..=SUBSCRIBERS;
         let shown = subscribers.map(|number| Op::keyed("shown", number, Value::Nil));

@@ -59,6 +59,13 @@ impl Workload for Set {
         Op::new("add", Value::Int(self.next.fetch_add(1, Ordering::Relaxed)))
     }
 
+    fn probe(&self, earlier: &Op, previous: Option<(&Op, &Value)>) -> Option<Op> {
+        previous.is_none().then(|| match earlier.f {
+            "add" => self.write(0),
+            _ => earlier.clone(),
+        })
+    }
+
     fn find_losses(&self) -> Option<FindLosses> {
         Some(durability::lost_elements)
     }

@@ -8,6 +8,8 @@ use crate::checker::{CheckResult, Finding, Verdict};
 use std::collections::HashMap;
 use std::time::Instant;
 
+/// The property for which a read is no evidence.
+pub const ORDER_OF_UPDATES: &str = "linearizability of the updates";
 const UNEXPECTED: &str = "unexpected";
 const FINDINGS_MAX: usize = 20;
 
@@ -25,7 +27,7 @@ pub fn judge(
     let order = CheckerReport::linearizable_before("cas-register-kv", &updates, kind, deadline)?;
     let values = CheckerReport::of("read-values", history, unexpected_reads(history));
     Ok(vec![
-        order.with_property("linearizability of the updates"),
+        order.with_property(ORDER_OF_UPDATES),
         values.with_property("reads of written values"),
     ])
 }

@@ -95,6 +95,19 @@ impl Workload for Watch {
         write(0, &self.next)
     }
 
+    /// Begins with a write, because a `delete` needs a value, and the range of an earlier `watch` may be trimmed.
+    fn probe(&self, earlier: &Op, previous: Option<(&Op, &Value)>) -> Option<Op> {
+        let key = earlier.key.as_ref().and_then(Value::as_int).unwrap_or(0);
+        match (earlier.f, previous.map(|(op, result)| (op.f, result))) {
+            (_, None) => Some(write(key, &self.next)),
+            ("delete", Some(("write", _))) => Some(earlier.clone()),
+            ("watch", Some(("write", revision))) => {
+                Some(Op::new("watch", Value::List(vec![revision.clone(); 2])))
+            }
+            _ => None,
+        }
+    }
+
     fn last(&self) -> Vec<Op> {
         follower_ops("follow")
     }

@@ -5,15 +5,20 @@
 //! | `gone-early` | an object was absent before the shortest time to live that could apply had passed |
 //! | `came-back` | an object was present after it had been absent |
 //! | `prolonged` | an object's expiry time changed without a renewal, for example through a retry |
-//! | `never-expired` | an object remained in the end, although its time to live was never removed |
+//! | `never-expired` | a short-lived object remained in the end, although its time to live was never removed |
 //!
-//! A time to live is counted from the invocation of its write, on the history's clock. Without linearizability only
-//! `never-expired` is checked, because a failover or a stale read can hide any write.
+//! A time to live is counted from the invocation of its write, on the history's clock. Without linearizability, a
+//! failover or a stale read can hide any write of a short-lived object, so only `never-expired` applies to those.
 
+use super::is_long_lived;
 use crate::checker::history::{InputError, Operation, Operations, Outcome, Value};
 use crate::checker::{CheckResult, Finding, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The name of the check that has all findings but `never-expired`.
+pub const EARLY: &str = "expiry";
+/// The name of the check that has the finding `never-expired`.
+pub const EVENTUAL: &str = "eventual-expiry";
 /// The allowance for rounding, and for the step of a new leader's clock.
 const TOLERANCE_NS: i64 = 50_000_000;
 const FINDINGS_MAX: usize = 20;
@@ -45,19 +50,33 @@ struct KeyHistory<'a> {
 /// A finding's name, and the operations that show it.
 type Anomaly = (&'static str, Vec<u32>);
 
-pub fn expiry(operations: &Operations, linearizable: bool) -> Result<CheckResult, InputError> {
+/// Returns the results of the checks [`EARLY`] and [`EVENTUAL`].
+pub fn expiry(operations: &Operations, linearizable: bool) -> Result<[CheckResult; 2], InputError> {
     let keys = by_key(operations)?;
-    let mut findings = Vec::new();
-    for (key, history) in &keys {
-        let mut anomalies = vec![history.never_expired()];
-        if linearizable {
-            anomalies.extend([
+    let early = check(operations, &keys, |key, history| {
+        match linearizable || is_long_lived(key) {
+            true => vec![
                 history.gone_early(),
                 history.came_back(),
                 history.prolonged(),
-            ]);
+            ],
+            false => Vec::new(),
         }
-        for (name, shown_by) in anomalies.into_iter().flatten() {
+    });
+    let eventual = check(operations, &keys, |key, history| {
+        vec![history.never_expired().filter(|_| !is_long_lived(key))]
+    });
+    Ok([early, eventual])
+}
+
+fn check(
+    operations: &Operations,
+    keys: &BTreeMap<i64, KeyHistory<'_>>,
+    anomalies: impl Fn(i64, &KeyHistory<'_>) -> Vec<Option<Anomaly>>,
+) -> CheckResult {
+    let mut findings = Vec::new();
+    for (key, history) in keys {
+        for (name, shown_by) in anomalies(*key, history).into_iter().flatten() {
             let line = |index: &u32| operations.all[*index as usize].line;
             let lines: Vec<u64> = shown_by.iter().map(line).collect();
             findings.push(Finding {
@@ -70,7 +89,7 @@ pub fn expiry(operations: &Operations, linearizable: bool) -> Result<CheckResult
     findings.truncate(FINDINGS_MAX);
     let remaining = keys.values().filter(|it| it.remaining.is_some());
     let unknown = (operations.all.iter()).filter(|it| it.outcome == Outcome::Unknown);
-    Ok(CheckResult {
+    CheckResult {
         verdict: match findings.is_empty() {
             true => Verdict::Holds,
             false => Verdict::Violated(findings),
@@ -81,7 +100,7 @@ pub fn expiry(operations: &Operations, linearizable: bool) -> Result<CheckResult
             ("keys", keys.len() as u64),
             ("remaining", remaining.count() as u64),
         ],
-    })
+    }
 }
 
 fn by_key(operations: &Operations) -> Result<BTreeMap<i64, KeyHistory<'_>>, InputError> {
@@ -114,6 +133,8 @@ fn by_key(operations: &Operations) -> Result<BTreeMap<i64, KeyHistory<'_>>, Inpu
             "persist" => None,
             "put" | "renew" => {
                 let ttl_ns = number(&operation.asked, operation)?.saturating_mul(1_000_000);
+                // Clocks may drift by 1 %, which the tolerance covers only for a short time to live.
+                let ttl_ns = ttl_ns - if is_long_lived(key) { ttl_ns / 100 } else { 0 };
                 let began = operation
                     .time_ns
                     .ok_or_else(|| InputError::at(operation.line, "the time is missing"))?;
@@ -217,7 +238,7 @@ mod tests {
     use super::*;
     use crate::checker::history::NEVER;
 
-    /// An operation on key 1: its start in milliseconds, its function, its argument, and its result. The result is
+    /// An operation on one key: its start in milliseconds, its function, its argument, and its result. The result is
     /// `None` if the outcome is unknown. Each operation takes one millisecond.
     type Step = (i64, &'static str, i64, Option<Value>);
 
@@ -240,6 +261,10 @@ mod tests {
     }
 
     fn findings(steps: &[Step], linearizable: bool) -> Vec<&'static str> {
+        findings_of(1, steps, linearizable)
+    }
+
+    fn findings_of(key: i64, steps: &[Step], linearizable: bool) -> Vec<&'static str> {
         let mut operations = Operations::default();
         for (number, (at_ms, f, asked, answered)) in (0_u32..).zip(steps) {
             operations.names.push((*f).into());
@@ -250,7 +275,7 @@ mod tests {
                 outcome: if is_ok { Outcome::Ok } else { Outcome::Unknown },
                 invoked: 2 * number,
                 ended: if is_ok { 2 * number + 1 } else { NEVER },
-                key: Some(Value::Int(1)),
+                key: Some(Value::Int(key)),
                 asked: Value::Int(*asked),
                 answered: answered.clone().unwrap_or_default(),
                 line: number.into(),
@@ -259,10 +284,14 @@ mod tests {
                 end_time_ns: Some((at_ms + 1) * 1_000_000),
             });
         }
-        match expiry(&operations, linearizable).unwrap().verdict {
+        let names = |checked: CheckResult| match checked.verdict {
             Verdict::Violated(findings) => findings.iter().map(|it| it.name).collect(),
             Verdict::Holds | Verdict::Unknown(_) => Vec::new(),
-        }
+        };
+        expiry(&operations, linearizable)
+            .unwrap()
+            .map(names)
+            .concat()
     }
 
     /// Checks a history in which the object is put at time 0, with one second to live.
@@ -335,6 +364,22 @@ mod tests {
             read(300, Some(1_200)),
         ];
         assert_eq!(after_put(&steps), ["prolonged"]);
+    }
+
+    #[test]
+    fn a_long_lived_object_must_last_in_every_mode() {
+        for linearizable in [true, false] {
+            let end = |ttl_ms, keys| {
+                findings_of(
+                    -1,
+                    &[write(0, "put", ttl_ms), remaining(keys)],
+                    linearizable,
+                )
+            };
+            assert_eq!(end(80_000, &[]), ["gone-early"]);
+            assert_eq!(end(80_000, &[-1]), [""; 0]);
+            assert_eq!(end(40_000, &[]), [""; 0]);
+        }
     }
 
     #[test]
