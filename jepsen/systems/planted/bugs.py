@@ -19,6 +19,13 @@ Bug = Literal[
     "stale-leader",
     "split-brain",
     "crash-loop",
+    "stores-nothing",
+    "stuck-queue",
+    "stuck-lock",
+    "locked-keys",
+    "refused-cas",
+    "read-only-replica",
+    "starved-writes",
 ]
 
 BUG = cast(Bug, os.environ.get("BUG", "none"))

@@ -5,6 +5,7 @@ from the leader, and is served once this server has applied that index.
 """
 
 import asyncio
+import time
 import uuid
 from dataclasses import dataclass, field
 
@@ -16,6 +17,7 @@ from storage import Entry
 TIMEOUT_SECONDS = 0.5
 RETRY_SECONDS = 0.1
 PENDING_MAX = 100
+IDLE_SECONDS = 0.5
 
 
 @dataclass
@@ -33,6 +35,8 @@ class Replica:
         self.data: Json = {}
         self.applied = 0
         self.last_applied: Entry | None = None
+        self.recovered = self.data_after(self.log)
+        self.written_at = 0.0
         # BUG: the recovery applies the log, and the first commit index applies it again.
         if BUG == "replay-twice":
             self.data = self.data_after(self.log)
@@ -41,6 +45,9 @@ class Replica:
             self.applied = len(self.log)
 
     async def execute(self, command: Json) -> Json:
+        command = command | {"time": time.time()}
+        if error := self.wrong_refusal(command):
+            return {"type": "fail", "error": error}
         # BUG: a read does not wait for the leader, and sees the entries that are not committed.
         if BUG == "dirty-reads" and is_read(command):
             return evaluate(self.data_after(self.log[self.applied :]), command)[0]
@@ -72,6 +79,26 @@ class Replica:
         if BUG == "false-failure":
             return {"type": "fail", "error": "timeout"}
         return {"type": "info", "error": "timeout"}
+
+    def wrong_refusal(self, command: Json) -> str | None:
+        """Returns the error of a bug that refuses requests. A refusal never makes a history incorrect."""
+        if is_read(command):
+            return None
+        # BUG: after the first few writes, a write succeeds only if the server is idle.
+        if BUG == "starved-writes" and self.applied > 5:
+            idle, self.written_at = command["time"] - self.written_at, command["time"]
+            return "busy" if idle < IDLE_SECONDS else None
+        if not self.recovered:
+            return None
+        # BUG: the recovery leaves the keys that it has found locked. New keys work.
+        if BUG == "locked-keys" and evaluate(self.data, command)[1].keys() & self.recovered:
+            return "the key is locked"
+        # BUG: one function no longer works after a recovery.
+        broken = {"stuck-queue": "dequeue", "stuck-lock": "acquire", "refused-cas": "cas"}
+        if broken.get(BUG) == command["f"]:
+            return "refused"
+        # BUG: a restarted server never leaves its recovery mode. The other servers accept writes.
+        return "read-only" if BUG == "read-only-replica" else None
 
     def forward(self, request_id: str, request: Request) -> None:
         """Sends the request to the leader until it is finished. A write outlasts its client's timeout."""

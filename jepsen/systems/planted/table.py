@@ -22,8 +22,13 @@ from bugs import Bug
 HARNESS = "understudy-jepsen"
 FOUND_PERCENT_MIN = 90
 RUN_TIMEOUT_SECONDS = 600
-# The name for an entry in `crashes` of results.json, which is not a finding of a checker.
+# The names for results in results.json that are not findings of a checker.
 CRASH = "crash"
+NOT_RECOVERED = "not recovered"
+RECOVERY_UNKNOWN = "recovery unknown"
+FEW_WRITES = "almost no write"
+LOCK_MODEL = shlex.join(["python3", "-BS", os.path.relpath(Path(__file__).with_name("lock_model.py"))])
+LOCK = f"--env OBJECT=lock --clients 3 --model-command {shlex.quote(LOCK_MODEL)}"
 
 
 @dataclass(frozen=True)
@@ -34,6 +39,12 @@ class Case:
     # The finding that the run must have. Without one, the run must pass.
     finding: str | None = None
     flags: str = ""
+    # The exit statuses that go with the finding.
+    statuses: tuple[int, ...] = (1,)
+
+
+def custom(model: str) -> str:
+    return f"--env OBJECT={model} --model {model}"
 
 
 BUGS = [
@@ -51,9 +62,17 @@ BUGS = [
     Case("stale-leader", "set", "partition-primary", "lost"),
     Case("split-brain", "register", "partition-primary", "not linearizable"),
     Case("crash-loop", "register", "none", CRASH),
+    Case("stores-nothing", "custom", "kill-primary", "not-linearizable", custom("kv")),
+    Case("stuck-queue", "custom", "kill-all", NOT_RECOVERED, custom("queue")),
+    Case("stuck-lock", "custom", "kill-all", RECOVERY_UNKNOWN, LOCK, statuses=(3, 4)),
+    Case("locked-keys", "register", "kill-all", NOT_RECOVERED),
+    Case("locked-keys", "append", "kill-one", NOT_RECOVERED),
+    Case("refused-cas", "register", "kill-all", NOT_RECOVERED),
+    Case("read-only-replica", "set", "kill-one", NOT_RECOVERED),
+    Case("starved-writes", "counter", "kill-primary", FEW_WRITES, "--rate 120", statuses=(4,)),
 ]
 
-# Each workload runs twice, and together the cases have all faults and flags of the bugs.
+# Together the cases have all workloads, faults and flags of the bugs.
 CORRECT = [
     Case("none", "register", "partition-primary,pause-primary"),
     Case("none", "set", "power-all,partition-primary"),
@@ -65,6 +84,12 @@ CORRECT = [
     Case("none", "counter", "kill-one,partition-primary", flags="--stale-reads"),
     Case("none", "append", "kill-one,duplicate", flags="--consistency serializable"),
     Case("none", "bank", "kill-all,delay"),
+    Case("none", "custom", "kill-primary", flags=custom("kv")),
+    Case("none", "custom", "kill-all,pause-primary", flags=custom("queue")),
+    # The harness's own requests must not keep the lock, and its last write must get the time to appear.
+    Case("none", "custom", "kill-one", flags=f"{LOCK} --time 24s"),
+    Case("none", "custom", "kill-one", flags=f"{custom('set-full')} --env LAG=1"),
+    Case("none", "set", "none", flags="--env LAG=11 --failover 15s"),
 ]
 
 
@@ -78,7 +103,7 @@ class Run:
     def is_right(self) -> bool:
         if self.case.finding is None:
             return self.status == 0
-        return self.status == 1 and self.case.finding in self.findings
+        return self.status in self.case.statuses and self.case.finding in self.findings
 
 
 def run(harness: str, case: Case, seed: int, store: Path) -> Run:
@@ -109,14 +134,20 @@ def read_findings(directory: Path) -> frozenset[str]:
     results = json.loads(written.read_bytes())
     violated = [checker for checker in results["checkers"] if checker["verdict"] == "violated"]
     names = [finding["name"] for checker in violated for finding in checker["findings"]]
-    return frozenset(names + [CRASH for _ in results["crashes"]])
+    others = {
+        CRASH: results["crashes"],
+        NOT_RECOVERED: "not" in (results["final_operations"] or {}),
+        RECOVERY_UNKNOWN: any(checker["checker"] == "recovery" for checker in results["checkers"]),
+        FEW_WRITES: any(reason.startswith(FEW_WRITES) for reason in results["reasons"]),
+    }
+    return frozenset(names + [name for name, is_shown in others.items() if is_shown])
 
 
 def row(case: Case, runs: list[Run]) -> list[str]:
     seen = Counter(name for run in runs for name in sorted(run.findings))
     return [
         case.bug,
-        f"{case.workload} {case.flags}".strip(),
+        f"{case.workload} {case.flags}".replace(LOCK, "(lock)").strip(),
         case.faults,
         f"{'found in' if case.finding else 'passed'} {sum(run.is_right() for run in runs)} of {len(runs)}",
         ", ".join(f"{name} ({count})" for name, count in seen.most_common()),
@@ -161,7 +192,7 @@ def main() -> int:
         "--runs",
         type=positive,
         default=10,
-        help="the runs of each bug; `none` gets twice as many (default: 10)",
+        help="the runs of each bug; `none` gets twice as many, and one for each case (default: 10)",
     )
     add("--jobs", type=positive, default=6, help="the number of concurrent runs (default: 6)")
     add("--seed", type=int, default=1, help="the seed of the first run of each bug (default: 1)")
@@ -178,7 +209,8 @@ def main() -> int:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     options.store.mkdir(parents=True, exist_ok=True)
     plan = [(case, number) for case in BUGS for number in range(options.runs)]
-    plan += [(CORRECT[number % len(CORRECT)], number) for number in range(2 * options.runs)]
+    correct_runs = max(2 * options.runs, len(CORRECT))
+    plan += [(CORRECT[number % len(CORRECT)], number) for number in range(correct_runs)]
     with ThreadPoolExecutor(options.jobs) as pool:
         started = [
             pool.submit(run, harness, case, options.seed + number, options.store)
