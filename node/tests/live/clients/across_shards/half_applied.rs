@@ -58,15 +58,32 @@ async fn lose_the_credit(bank: &mut Bank) {
     }
 }
 
+/// Repeats a lookup while its text names an unreachable shard. The managers list a primary before other nodes reach it, and may
+/// hand its shard over again.
+async fn complete<T>(lookup: impl AsyncFn() -> T, text: fn(&T) -> String) -> T {
+    let polling = Polling::every_ms(200, TIMEOUT);
+    loop {
+        let result = lookup().await;
+        let text = text(&result);
+        if !text.contains(r#""fate":"unreachable""#) && !text.contains("not reachable") {
+            return result;
+        }
+        pause!(polling, "{text}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn following_the_advice_applies_a_lost_part_exactly_once() {
     let mut bank = Bank::start().await;
     bank.allow_transactions().await;
     lose_the_credit(&mut bank).await;
-    assert_eq!(bank.fates("rent"), fates("conflict", "applied"));
+    let parts = complete(async || bank.fates("rent"), Value::to_string).await;
+    assert_eq!(parts, fates("conflict", "applied"));
+    let ask_all =
+        async |line: &str| complete(async || bank.ask(line), |it| it.stdout.clone()).await;
     let text = format!("shard {PAYER_SHARD}: applied; shard {PAYEE_SHARD}: in conflict");
-    let lookup = bank.ask("request --idempotency-key rent --shard 0");
+    let lookup = ask_all("request --idempotency-key rent --shard 0").await;
     assert!(
         lookup.status == 6 && lookup.stdout.contains(&text),
         "{}",
@@ -85,10 +102,11 @@ async fn following_the_advice_applies_a_lost_part_exactly_once() {
             conflict["id"].as_str().unwrap(),
             if index == 0 { "take" } else { "keep" },
         );
-        let shown = &bank.run(&["conflicts", "show", id], "")[0];
+        let show = async || bank.run(&["conflicts", "show", id], "").remove(0);
+        let shown = complete(show, Value::to_string).await;
         assert_eq!(shown["parts"], fates("conflict", "applied"));
         assert_eq!(shown["advice"], advice, "{shown}");
-        let table = bank.ask(&format!("conflicts show {id}"));
+        let table = ask_all(&format!("conflicts show {id}")).await;
         assert!(table.stdout.contains(&text), "{}", table.stdout);
         assert!(table.stdout.contains(&payee()), "{}", table.stdout);
         assert!(
@@ -97,9 +115,12 @@ async fn following_the_advice_applies_a_lost_part_exactly_once() {
             table.stderr
         );
         let port = bank.cluster.member("node-3").unwrap().ports.admin;
-        let (_, page) = http_get(port, &format!("/conflict?namespace=bank&id={id}"))
-            .await
-            .unwrap();
+        let path = format!("/conflict?namespace=bank&id={id}");
+        let page = complete(
+            async || http_get(port, &path).await.unwrap().1,
+            String::clone,
+        )
+        .await;
         assert!(page.contains(&text) && page.contains(&payee()), "{page}");
         bank.run(&["conflicts", "resolve", id, &format!("--{advice}")], "");
     }
