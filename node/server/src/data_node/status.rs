@@ -7,7 +7,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use serde_json::json;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use understudy_protocol::store::Stored;
 use understudy_runtime::admin::{Admin, LimitUsage};
@@ -102,8 +102,8 @@ impl Collector for StoreMetrics {
             ),
             (
                 "store_rounds_on_data_threads",
-                "Group commits for which a data thread waited, because the disk was fast",
-                &progress.quick_rounds,
+                "Always 0, because no data thread waits for a group commit",
+                &AtomicU64::new(0),
             ),
             (
                 "store_batches",

@@ -209,8 +209,8 @@ impl Driver {
             if (self.sync_awaited || rounds::has_deferred_senders()) && !stop {
                 self.publish_commits();
                 self.router.flush();
-                // This thread may block on the sync. Yielding first lets responses and records go out, and lets newly
-                // arrived writes share the sync.
+                // Yielding lets responses and records go out before the writer takes a processor, and lets newly arrived
+                // writes share the sync.
                 match self.shares_round {
                     true => round::read_connections().await,
                     false => yield_now().await,

@@ -53,7 +53,7 @@ impl Draining<'_> {
 
     /// Whether the next round must wait for a drain. Deferred data will need disk space, which is only accounted for
     /// once RocksDB has the data.
-    pub(super) fn must_drain(&self) -> bool {
+    fn must_drain(&self) -> bool {
         self.deferred.is_overfull() || self.gauge.space() != DiskSpace::Enough
     }
 

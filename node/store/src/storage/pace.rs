@@ -30,12 +30,12 @@ pub(super) struct Pace {
     pub rate: Option<u64>,
     /// The bytes written since the backlog was last checked.
     unchecked_bytes: usize,
-    /// How long a round waits for the next requests of the clients that the last round served: the duration of the last
-    /// sync. Those requests would otherwise wait for the rest of one sync and all of another.
+    /// How long after a round the next one may wait for the clients that it served. Their next requests would otherwise wait
+    /// for the rest of one sync and all of another. This is the shortest recent sync, because the others may have waited for a
+    /// CPU, or for a file to grow.
     pub linger: Duration,
-    /// The number of rounds since the last quick one, and since the last stall.
-    since_quick: u32,
-    since_stall: u32,
+    /// The number of further rounds for which that sync counts as recent.
+    linger_rounds: u32,
 }
 
 impl Default for Pace {
@@ -46,8 +46,7 @@ impl Default for Pace {
             rate: None,
             unchecked_bytes: 0,
             linger: Duration::ZERO,
-            since_quick: u32::MAX,
-            since_stall: u32::MAX,
+            linger_rounds: 0,
         }
     }
 }
@@ -72,16 +71,8 @@ const LINGER_MAX: Duration = Duration::from_millis(5);
 /// Smaller rounds would not be faster.
 const ROUND_BYTES_MIN: usize = 256 * 1024;
 
-/// A disk is quick if one of the last `QUICK_WINDOW` rounds took at most this long. The others may have waited for a
-/// CPU, or for a file to grow.
-const QUICK: Duration = Duration::from_micros(300);
-const QUICK_WINDOW: u32 = 16;
-/// A disk is not quick if any of the last `STALL_WINDOW` rounds took this long.
-const STALL: Duration = Duration::from_millis(20);
-const STALL_WINDOW: u32 = 1_024;
-/// A larger round is not quick on any disk.
-const QUICK_BYTES_MAX: usize = 256 * 1024;
-
+/// The number of rounds for which a sync counts as recent.
+const RECENT_ROUNDS: u32 = 16;
 /// The bytes written between checks of the backlog. This amount cannot create a large backlog, and a check costs more
 /// than a small write.
 const CHECK_BYTES: usize = 1 << 20;
@@ -108,12 +99,6 @@ impl Pace {
         self.queue_bytes_max.min(self.bytes_per(1))
     }
 
-    /// Whether a round of this size is likely so quick that its submitter should wait for it.
-    pub fn is_quick(&self, bytes: usize) -> bool {
-        let is_fast = self.since_quick < QUICK_WINDOW && self.since_stall >= STALL_WINDOW;
-        is_fast && self.rate.is_none() && bytes <= QUICK_BYTES_MAX
-    }
-
     /// Returns the bytes that the rate allows in `1 / part` seconds.
     fn bytes_per(&self, part: u64) -> usize {
         let allowed = self.rate.map(|rate| usize::try_from(rate / part));
@@ -127,10 +112,10 @@ impl Pace {
             false => self.synced_bytes * 2,
         };
         self.synced_bytes = next.clamp(ROUND_BYTES_MIN, COMMIT_ROUND_BYTES_MAX);
-        self.linger = took.min(LINGER_MAX);
-        let count = |since: u32, now: bool| if now { 0 } else { since.saturating_add(1) };
-        self.since_quick = count(self.since_quick, took <= QUICK);
-        self.since_stall = count(self.since_stall, took >= STALL);
+        if took <= self.linger || self.linger_rounds == 0 {
+            (self.linger, self.linger_rounds) = (took.min(LINGER_MAX), RECENT_ROUNDS);
+        }
+        self.linger_rounds -= 1;
         self.unchecked_bytes += bytes;
         self.rate.is_some() || self.unchecked_bytes >= CHECK_BYTES
     }
@@ -206,13 +191,17 @@ mod tests {
     }
 
     #[test]
-    fn a_round_lingers_for_the_duration_of_the_last_sync() {
+    fn a_round_lingers_for_the_duration_of_the_shortest_recent_sync() {
         let mut pace = Pace::default();
-        let slow = Duration::from_secs(1);
-        for (took, linger) in [(QUICK / 2, QUICK / 2), (slow, LINGER_MAX)] {
+        for (took, linger) in [(QUICK / 2, QUICK / 2), (QUICK / 4, QUICK / 4)] {
             pace.on_round(64, took);
             assert_eq!(pace.linger, linger);
         }
+        for round in 1..=RECENT_ROUNDS {
+            assert_eq!(pace.linger, QUICK / 4, "round {round}");
+            pace.on_round(64, Duration::from_secs(1));
+        }
+        assert_eq!(pace.linger, LINGER_MAX);
     }
 
     #[test]

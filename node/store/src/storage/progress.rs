@@ -10,8 +10,6 @@ use understudy_protocol::time::Instant;
 pub struct Progress {
     /// The rounds (group commits) that had batches.
     pub rounds: AtomicU64,
-    /// The rounds that a submitter wrote on its own thread.
-    pub quick_rounds: AtomicU64,
     pub batches: AtomicU64,
     /// Records appended.
     pub records: AtomicU64,

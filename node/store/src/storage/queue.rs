@@ -3,10 +3,15 @@
 //! The batches are written in *rounds* (group commits), and a sync costs about the same for any size. A batch is
 //! *awaited* if a client waits for it. Background batches are delayed, so that they can share the sync of an awaited
 //! batch. With many clients, a round also lingers, so that the clients of the last round can send their next requests.
-//! The round lingers as long as the last sync took, but at most 5 ms.
+//! The lingering ends one sync's duration after the last round, and after 5 ms at most. The rule is the same on every disk, so
+//! that a faster disk never gives a slower node.
 //!
-//! The writer thread writes one round at a time. On a quick disk a round does not linger, and the *submitter*, the thread
-//! that queued an awaited batch, waits briefly for it.
+//! The writer thread writes one round at a time. A *submitter*, a thread that queues batches, never waits for it.
+//!
+//! # Why the invariants hold
+//!
+//! Lingering only decides when a round starts. A round takes batches from the front of the queue, and they are reported after
+//! its sync, so neither their order nor their durability depends on any timing.
 
 use super::pace::Pace;
 use super::report::{Report, Sink, State, WriteFailure};
@@ -14,7 +19,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use understudy_proto::ShardId;
 use understudy_proto::failure::Reason;
 use understudy_protocol::store::Batch;
@@ -43,8 +48,6 @@ pub(super) struct Round {
 /// values.
 const SMALL_BYTES: usize = 16 * 1024;
 
-/// The longest time for which a stalled disk keeps a submitter from its other work.
-const ROUND_WAIT_MAX: Duration = Duration::from_millis(5);
 /// The longest time that a background batch waits for an awaited one.
 const BACKGROUND_MAX: Duration = Duration::from_millis(5);
 /// The store is under load while this many awaited batches are concurrent on average. A single client causes fewer.
@@ -57,30 +60,18 @@ impl Round {
     }
 }
 
-/// Exists while a round is being written.
-pub(super) struct WriteGuard<'a>(&'a Queue);
-
-impl Drop for WriteGuard<'_> {
-    fn drop(&mut self) {
-        let mut inner = self.0.lock();
-        (inner.writing, inner.syncing) = (false, false);
-        drop(inner);
-        self.0.round_ended.notify_all();
-    }
-}
-
 /// Determines how soon pushed batches are written.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Urgency {
     /// No client waits for the batches.
     Background,
-    /// A client waits. The pushing thread waits too if the disk is quick.
+    /// A client waits.
     Awaited,
 }
 
 /// The writer thread's next action.
-pub(super) enum Next<'a> {
-    Write(Round, WriteGuard<'a>),
+pub(super) enum Next {
+    Write(Round),
     /// There is nothing to write. Check the free space.
     Idle,
     Stop,
@@ -91,7 +82,6 @@ pub(super) struct Queue {
     inner: Mutex<Inner>,
     /// Only the writer thread waits on this.
     changed: Condvar,
-    round_ended: Condvar,
     /// A moving sum of `expected` over about `LOAD_ROUNDS` rounds. Only the writer thread changes it.
     load: AtomicUsize,
 }
@@ -105,14 +95,8 @@ struct Inner {
     /// The estimated number of concurrent awaited batches: those of the last round, whose clients may send again, plus
     /// those that arrived while it was written.
     expected: usize,
-    /// True while a [`WriteGuard`] exists.
-    writing: bool,
-    /// True until that round is durable. A submitter may react to the report before the guard is dropped.
-    syncing: bool,
-    /// The number of rounds taken so far.
-    rounds: u64,
-    /// Whether a submitter waits for the next round.
-    hurried: bool,
+    /// The time at which the last round became durable.
+    written_at: Option<Instant>,
     probe: bool,
     stop: bool,
     state: State,
@@ -151,7 +135,7 @@ impl Queue {
         origin
     }
 
-    /// Queues batches. Returns the number of their round if the caller should wait for it.
+    /// Queues batches.
     ///
     /// `publish` gets the queued bytes under the lock. Otherwise a descheduled thread could publish an outdated size, at
     /// which followers would pause for good.
@@ -159,9 +143,8 @@ impl Queue {
         &self,
         batches: Vec<QueuedBatch>,
         urgency: Urgency,
-        may_wait: bool,
         publish: impl FnOnce(usize),
-    ) -> Result<Option<u64>, WriteFailure> {
+    ) -> Result<(), WriteFailure> {
         let mut inner = self.lock();
         if let State::Failed(failure) = &inner.state {
             return Err(failure.clone());
@@ -177,35 +160,20 @@ impl Queue {
             inner.arrived += batches.len();
         }
         inner.waiting.extend(batches);
-        let bytes = inner.bytes;
-        publish(bytes);
-        let is_free = may_wait && !inner.syncing && !inner.hurried && inner.state == State::Writing;
-        let is_quick = urgency == Urgency::Awaited
-            && is_free
-            && !inner.waiting.is_empty()
-            && inner.pace.is_quick(bytes);
-        inner.hurried |= is_quick;
+        publish(inner.bytes);
         self.wake(&inner);
-        Ok(is_quick.then_some(inner.rounds + 1))
+        Ok(())
     }
 
-    /// Makes the queued batches awaited. On a quick disk their round then does not linger.
+    /// Makes the queued batches awaited.
     pub fn await_all(&self) {
         let mut inner = self.lock();
         inner.arrived = inner.waiting.len();
-        inner.hurried |= inner.arrived > 0 && inner.pace.is_quick(inner.bytes);
         self.wake(&inner);
     }
 
     pub fn is_under_load(&self) -> bool {
         self.load.load(Relaxed) >= LOADED_BATCHES * LOAD_ROUNDS
-    }
-
-    /// Waits until the round has ended, but at most for `ROUND_WAIT_MAX`.
-    pub fn wait_for_round(&self, number: u64) {
-        let is_pending = |inner: &mut Inner| inner.rounds - u64::from(inner.writing) < number;
-        self.round_ended
-            .wait_while_for(&mut self.lock(), is_pending, ROUND_WAIT_MAX);
     }
 
     pub fn has_capacity(&self, origin: &Origin) -> bool {
@@ -239,7 +207,7 @@ impl Queue {
     }
 
     /// Waits up to the timeout for work. Batches that were submitted before a stop are still written.
-    pub fn next(&self, timeout: Duration) -> Next<'_> {
+    pub fn next(&self, timeout: Duration) -> Next {
         let mut inner = self.lock();
         // Under load an awaited batch comes soon, so a background batch need not wake this thread.
         if !self.is_under_load() {
@@ -247,8 +215,10 @@ impl Queue {
         }
         let has_work = self.is_under_load() || !inner.waiting.is_empty();
         if has_work && self.sleep(&mut inner, WakeOn::Awaited(1), BACKGROUND_MAX) {
-            let (expected, linger) = (inner.expected, inner.pace.linger);
-            self.sleep(&mut inner, WakeOn::Awaited(expected), linger);
+            let expected = inner.expected;
+            if let Some(left) = inner.linger_left(Instant::now()) {
+                self.sleep(&mut inner, WakeOn::Awaited(expected), left);
+            }
         }
 
         if matches!(inner.state, State::Failed(_)) {
@@ -258,7 +228,7 @@ impl Queue {
             self.record_load(0);
             return if inner.stop { Next::Stop } else { Next::Idle };
         }
-        Next::Write(inner.take_round(), WriteGuard(self))
+        Next::Write(inner.take_round())
     }
 
     /// Sleeps for `length` or until a stop. Returns whether a stop or a probe was requested.
@@ -350,7 +320,7 @@ impl Queue {
     /// Called when a round is durable, just before it is reported. `publish` gets the queued bytes, as in `push`.
     pub fn on_written(&self, publish: impl FnOnce(usize)) {
         let mut inner = self.lock();
-        inner.syncing = false;
+        inner.written_at = Some(Instant::now());
         inner.expected += inner.arrived;
         self.record_load(inner.expected);
         publish(inner.bytes);
@@ -403,8 +373,13 @@ impl Inner {
         self.bytes < self.pace.queue_bytes()
     }
 
+    /// Returns how long the next round may still wait for the expected batches.
+    fn linger_left(&self, now: Instant) -> Option<Duration> {
+        (self.written_at? + self.pace.linger).checked_duration_since(now)
+    }
+
     fn is_met(&self, wake_on: WakeOn) -> bool {
-        let is_requested = self.stop || self.probe || self.hurried;
+        let is_requested = self.stop || self.probe;
         match wake_on {
             WakeOn::Batch => is_requested || !self.waiting.is_empty(),
             WakeOn::Awaited(count) => {
@@ -418,8 +393,7 @@ impl Inner {
     /// Takes the oldest batches that fit into a round, and at least one. On a full disk it takes only one, so that a
     /// batch that must wait does not block the others.
     fn take_round(&mut self) -> Round {
-        (self.writing, self.syncing, self.probe, self.hurried) = (true, true, false, false);
-        self.rounds += 1;
+        self.probe = false;
         let only_one = self.state == State::Full;
         let (bytes_max, mut bytes, mut count) = (self.pace.round_bytes(), 0, 0);
         for next in &self.waiting {
@@ -476,13 +450,13 @@ mod tests {
             false => Urgency::Background,
         };
         queue
-            .push(vec![waiting], urgency, false, drop)
+            .push(vec![waiting], urgency, drop)
             .expect("it is open");
     }
 
     fn round(queue: &Queue) -> usize {
         match queue.next(LONG) {
-            Next::Write(round, _) => round.batches.len(),
+            Next::Write(round) => round.batches.len(),
             Next::Idle | Next::Stop => panic!("something waits"),
         }
     }
@@ -509,6 +483,15 @@ mod tests {
         push(&queue, &origin, true);
         queue.request_probe();
         assert_eq!(round(&queue), 1, "a probe does not linger");
+    }
+
+    #[test]
+    fn lingering_counts_from_the_end_of_the_last_round() {
+        let (now, mut inner) = (Instant::now(), Inner::default());
+        inner.pace.linger = 3 * LONG;
+        inner.written_at = Some(now);
+        assert_eq!(inner.linger_left(now + LONG), Some(2 * LONG));
+        assert_eq!(inner.linger_left(now + 4 * LONG), None);
     }
 
     #[test]

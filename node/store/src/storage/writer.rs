@@ -1,9 +1,7 @@
 //! Group commit: the queued batches of all shards are written as one *round*, with one sync.
 //!
-//! The writer thread writes all rounds, so a stalled disk blocks no other thread. While recent rounds were fast (the disk
-//! is *quick*), the *submitter*, the thread that queues a batch, waits a few milliseconds at most for the round. It then
-//! finds more requests at once, which costs less than waking up for each. Under load, the submitters decide together when a
-//! round starts, and none of them waits.
+//! The writer thread writes all rounds, so a slow or stalled disk blocks no other thread. Under load, the *submitters*, the
+//! threads that queue batches, decide together when a round starts.
 //!
 //! Batches become durable in submission order. On a full disk the queue waits, and is retried in the same order. Any
 //! other write failure is final: this process writes and reports nothing more, because the disk's contents are unknown.
@@ -132,9 +130,8 @@ impl Drop for Writer {
 }
 
 impl Submitter {
-    /// Queues batches. Each is reported by its number when it is durable. While the disk is quick, they are normally
-    /// reported before the call returns. An error means that the writer has failed, and accepts neither these
-    /// nor later batches.
+    /// Queues batches. Each is reported by its number when it is durable. An error means that the writer has failed, and
+    /// accepts neither these nor later batches.
     pub fn submit(&self, batches: impl IntoIterator<Item = Batch>) -> Result<(), WriteFailure> {
         self.enqueue(batches, Urgency::Awaited)
     }
@@ -170,20 +167,8 @@ impl Submitter {
             batch,
         };
         let batches: Vec<QueuedBatch> = batches.into_iter().map(waiting).collect();
-        let may_wait = !self.shared.database.draining().must_drain();
         let publish = |bytes| self.shared.set_queued(bytes);
-        let round = self
-            .shared
-            .queue
-            .push(batches, urgency, may_wait, publish)?;
-        if let Some(round) = round {
-            self.shared
-                .progress
-                .quick_rounds
-                .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            self.shared.queue.wait_for_round(round);
-        }
-        Ok(())
+        self.shared.queue.push(batches, urgency, publish)
     }
 
     /// Whether the queue is below its limit. If not, a driver must accept no new work (client writes, replicated

@@ -374,73 +374,31 @@ fn a_higher_feature_level_is_kept_with_the_next_round() {
     assert_eq!(open(dir.path()).feature_level(), known);
 }
 
-/// A clock on which every sync takes `us` microseconds.
-fn syncs_take(us: &Arc<AtomicU64>) -> Clock {
-    let (us, now) = (us.clone(), AtomicU64::new(1));
-    Arc::new(move || Instant(now.fetch_add(us.load(Relaxed), Relaxed)))
-}
-
-/// Writes a batch as a data thread does, and returns whether the calling thread waited for it.
-fn waits_for_round(node: &Node, batch: Batch) -> bool {
-    let count = || node.writer.progress().quick_rounds.load(Relaxed);
-    let (before, shard, number) = (count(), batch.shard, batch.number);
-    node.submitter.submit(vec![batch]).unwrap();
-    node.wait_persisted(shard, number);
-    count() > before
-}
-
-/// Starts a writer on a simulated fast disk, and writes empty batches of another shard until the writer has noticed
-/// that.
-fn on_a_quick_disk(dir: &Path, us: &Arc<AtomicU64>, hook: Hook) -> (Arc<Database>, Node) {
+/// Starts a writer whose clock stands still, so that its disk seems infinitely fast, and writes some empty batches of another
+/// shard.
+fn on_a_quick_disk(dir: &Path, hook: Hook) -> (Arc<Database>, Node) {
     let database = open(dir);
     database.raise_feature_level(FeatureLevel::KNOWN);
-    let writer = Writer::start_with_hook(database.clone(), syncs_take(us), hook);
+    let writer = Writer::start_with_hook(database.clone(), Arc::new(|| Instant(1)), hook);
     let (submitter, reports) = submitter(&writer);
     let node = Node {
         submitter,
         reports,
         writer,
     };
-    assert!(is_quick_again(&node));
+    for number in 1..=20 {
+        node.submitter
+            .submit([batch(ShardId(99), number, vec![])])
+            .unwrap();
+        node.wait_persisted(ShardId(99), number);
+    }
     (database, node)
 }
 
-fn is_quick_again(node: &Node) -> bool {
-    // The writer's thread may still be finishing its round when the next batch arrives.
-    (1..2_000).any(|number| waits_for_round(node, batch(ShardId(99), number, vec![])))
-}
-
 #[test]
-fn a_submitter_waits_only_for_small_rounds_and_only_while_the_disk_is_quick() {
-    let (dir, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
-    let (_, node) = on_a_quick_disk(dir.path(), &us, Arc::new(|_| Ok(())));
-    let mut history = History::new(SHARD);
-    assert!(waits_for_round(
-        &node,
-        batch(SHARD, 1, history.start_epoch())
-    ));
-    let large = history.put("k", vec![7; 1 << 20]);
-    assert!(!waits_for_round(&node, batch(SHARD, 2, large)));
-    let itself = |count: u64| {
-        let one = |number: &u64| waits_for_round(&node, batch(ShardId(98), *number, vec![]));
-        (1..=count).filter(one).count()
-    };
-    assert!(is_quick_again(&node));
-    us.store(1_000, Relaxed);
-    assert!(itself(100) <= 16, "it has become slow");
-    us.store(0, Relaxed);
-    assert!(is_quick_again(&node));
-    us.store(50_000, Relaxed);
-    assert_eq!(itself(1), 1);
-    us.store(0, Relaxed);
-    assert_eq!(itself(200), 0, "it has stalled once");
-    assert!(is_quick_again(&node));
-}
-
-#[test]
-fn submitters_that_wait_keep_the_order_with_each_other_and_the_writers_thread() {
-    let (dir, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
-    let (database, node) = on_a_quick_disk(dir.path(), &us, Arc::new(|_| Ok(())));
+fn concurrent_submitters_keep_the_order_of_their_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    let (database, node) = on_a_quick_disk(dir.path(), Arc::new(|_| Ok(())));
     let write = |shard: ShardId| {
         let (submitter, reports) = submitter(&node.writer);
         let (history, batches) = puts(shard, 300);
@@ -474,11 +432,11 @@ fn submitters_that_wait_keep_the_order_with_each_other_and_the_writers_thread() 
 
 #[test]
 fn a_submitter_waits_for_no_full_disk_and_its_failed_write_is_final() {
-    let (dir, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+    let dir = tempfile::tempdir().unwrap();
     let gate = Arc::new(Gate::default());
     let of_hook = gate.clone();
     let hook: Hook = Arc::new(move |stage| of_hook.pass(stage));
-    let (database, node) = on_a_quick_disk(dir.path(), &us, hook);
+    let (database, node) = on_a_quick_disk(dir.path(), hook);
     let mut batches = puts(SHARD, 2).1.into_iter().map(|batch| vec![batch]);
     let mut next = || node.submitter.submit(batches.next().unwrap());
     gate.set(|g| g.failure = Some((Stage::Taken, failure(Reason::StorageFull))));
@@ -487,12 +445,11 @@ fn a_submitter_waits_for_no_full_disk_and_its_failed_write_is_final() {
     gate.set(|g| g.failure = None);
     node.wait_persisted(SHARD, 1);
 
-    assert!(is_quick_again(&node));
     let failed = failure(Reason::StorageFailed);
     gate.set(|g| g.failure = Some((Stage::Writing, failed.clone())));
     next().unwrap();
+    node.wait_for(&State::Failed(failed.clone()));
     gate.set(|g| g.failure = None);
-    assert_eq!(node.submitter.state(), State::Failed(failed.clone()));
     assert_eq!(next(), Err(failed));
     drop(node);
     assert_eq!(
@@ -515,11 +472,11 @@ impl Sink for SlowSink {
 
 #[test]
 fn last_reported_state_is_the_current_one() {
-    let (dir, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+    let dir = tempfile::tempdir().unwrap();
     let once = Arc::new(Mutex::new(None));
     let of_hook = once.clone();
     let hook: Hook = Arc::new(move |_| of_hook.lock().unwrap().take().map_or(Ok(()), Err));
-    let (_, node) = on_a_quick_disk(dir.path(), &us, hook);
+    let (_, node) = on_a_quick_disk(dir.path(), hook);
     let _late = node.writer.submitter(SlowSink);
     let (_other, reports) = submitter(&node.writer);
     *once.lock().unwrap() = Some(failure(Reason::StorageFull));
@@ -532,7 +489,7 @@ fn last_reported_state_is_the_current_one() {
 
 #[test]
 fn a_stalled_sync_does_not_hold_the_submitter() {
-    let (dir, us) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(0)));
+    let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(std::sync::Mutex::new(()));
     let hook: Hook = {
         let disk = disk.clone();
@@ -543,7 +500,7 @@ fn a_stalled_sync_does_not_hold_the_submitter() {
             Ok(())
         })
     };
-    let (_, node) = on_a_quick_disk(dir.path(), &us, hook);
+    let (_, node) = on_a_quick_disk(dir.path(), hook);
     let stall = disk.lock();
     node.submitter
         .submit(vec![batch(SHARD, 1, vec![])])

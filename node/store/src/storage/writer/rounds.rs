@@ -69,7 +69,7 @@ impl Shared {
             match self.queue.next(IDLE_INTERVAL) {
                 Next::Stop => return,
                 Next::Idle => self.check_space(),
-                Next::Write(round, _guard) => match self.write_round(&round) {
+                Next::Write(round) => match self.write_round(&round) {
                     Ok(()) => {}
                     Err(failure) if failure.reason == Reason::StorageFull => return,
                     Err(failure) => return self.queue.set_state(State::Failed(failure)),
