@@ -8,19 +8,16 @@ use anyhow::{Context, ensure};
 use futures::stream::{StreamExt, TryStreamExt, iter};
 use serde::Deserialize;
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
 use understudy_client::Settings;
+use understudy_devcluster::measure::http::Connections;
 
 const NAMESPACE: &str = "shop";
-const BODY_BYTES_MAX: usize = 64 * 1024;
 
 pub struct HttpPayer {
-    stream: BufReader<TcpStream>,
+    node: Connections,
 }
 
-/// Creates the accounts, and connects the clients, which are spread evenly over the nodes.
+/// Creates the accounts, and the clients, which are spread evenly over the nodes.
 pub async fn payers(
     understudy: &Understudy,
     mode: Mode,
@@ -33,14 +30,9 @@ pub async fn payers(
     let created = iter(account_keys(accounts)).map(|key| namespace.add(key, "", BALANCE).send());
     let created = created.buffer_unordered(16 * CLIENTS);
     created.try_for_each(async |_| Ok(())).await?;
-    let mut payers = Vec::new();
-    for port in understudy.public_ports().into_iter().cycle().take(CLIENTS) {
-        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
-        stream.set_nodelay(true)?;
-        let stream = BufReader::new(stream);
-        payers.push(HttpPayer { stream });
-    }
-    Ok(payers)
+    let ports = understudy.public_ports().into_iter().cycle().take(CLIENTS);
+    let nodes = ports.map(|port| Connections::new(&format!("127.0.0.1:{port}")));
+    Ok(nodes.map(|node| HttpPayer { node }).collect())
 }
 
 /// Returns all balances, with the fee account last. No transfer may be in flight.
@@ -105,13 +97,10 @@ impl Teller for HttpPayer {
 impl HttpPayer {
     /// Sends a transaction, and returns the balance after its first operation.
     async fn post(&mut self, body: &str, idempotency_key: &str) -> anyhow::Result<i64> {
-        let request = format!(
-            "POST /v1/{NAMESPACE}/transactions HTTP/1.1\r\nHost: localhost\r\nIdempotency-Key: {idempotency_key}\r\n\
-             Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
+        let head = format!(
+            "POST /v1/{NAMESPACE}/transactions HTTP/1.1\r\nIdempotency-Key: {idempotency_key}"
         );
-        self.stream.write_all(request.as_bytes()).await?;
-        let paid: Paid = serde_json::from_slice(&read_body(&mut self.stream).await?)?;
+        let paid: Paid = serde_json::from_slice(&self.node.send(&head, body).await?)?;
         ensure!(
             paid.duplicate || paid.copies_durable == NODES - 1,
             "a payment was acknowledged with only {} secondaries",
@@ -119,42 +108,5 @@ impl HttpPayer {
         );
         let debited = paid.results.first().context("a payment has no result")?;
         debited.counter.context("a debit has no balance")
-    }
-}
-
-/// Reads one response, and returns its body. A status other than 200 is an error.
-async fn read_body(stream: &mut (impl AsyncBufRead + Unpin)) -> anyhow::Result<Vec<u8>> {
-    let mut head = String::new();
-    while !head.ends_with("\r\n\r\n") {
-        let read = stream.read_line(&mut head).await?;
-        ensure!(read > 0, "the node closed the connection");
-    }
-    let mut headers = head.lines().filter_map(|line| line.split_once(':'));
-    let length = headers.find(|(name, _)| name.eq_ignore_ascii_case("content-length"));
-    let length = length.and_then(|(_, value)| value.trim().parse().ok());
-    let length = length.filter(|length| *length <= BODY_BYTES_MAX);
-    let mut body = vec![0; length.with_context(|| format!("unexpected response: {head}"))?];
-    stream.read_exact(&mut body).await?;
-    ensure!(
-        head.starts_with("HTTP/1.1 200 "),
-        "a payment failed: {}",
-        String::from_utf8_lossy(&body)
-    );
-    Ok(body)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn responses_are_read_in_turn_and_a_failure_has_its_body() {
-        let mut stream: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}\
-            HTTP/1.1 412 Precondition Failed\r\nContent-Length: 8\r\n\r\ndeclined";
-        assert_eq!(read_body(&mut stream).await.unwrap(), b"{}");
-        for expected in ["failed: declined", "closed the connection"] {
-            let error = read_body(&mut stream).await.unwrap_err().to_string();
-            assert!(error.ends_with(expected), "{error}");
-        }
     }
 }

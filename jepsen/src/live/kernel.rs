@@ -1,5 +1,5 @@
 //! The system calls that have no safe wrapper: entering namespaces, separating a file table, opening a TUN device, shutting
-//! down a file system, and reading the action of a signal.
+//! down a file system, raising the priority of a thread, and reading the action of a signal.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -36,6 +36,21 @@ pub fn leave_own_mounts() -> io::Result<()> {
     unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FS) }?;
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
     Ok(())
+}
+
+/// Lets a thread of this process run before all ordinary threads.
+#[allow(unsafe_code)] // rustix has no wrapper
+pub(crate) fn make_real_time(thread: rustix::process::Pid) -> io::Result<()> {
+    // SAFETY: all zeros are a valid `sched_param`, and the call only reads it.
+    let result = unsafe {
+        let mut parameters: libc::sched_param = std::mem::zeroed();
+        parameters.sched_priority = 1;
+        libc::sched_setscheduler(thread.as_raw_pid(), libc::SCHED_FIFO, &parameters)
+    };
+    match result {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 /// Runs `work` on a thread with a file table of its own, which starts with only the standard streams. Needs Linux 5.9.

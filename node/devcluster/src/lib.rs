@@ -7,3 +7,4 @@ pub mod local_cluster;
 pub mod measure;
 pub mod parent_exit;
 pub mod terminal;
+pub mod testbed;

@@ -19,11 +19,12 @@ pub const BATCH_DELAY_MS: u64 = 5;
 pub const BACKGROUND_MAX_MS: u64 = 5;
 /// The longest time that a round waits for more writes.
 pub const LINGER_MAX_MS: u64 = 5;
-/// A disk is quick if one of its last `QUICK_WINDOW` rounds took at most `QUICK_US`.
-pub const QUICK_US: u64 = 300;
-pub const QUICK_WINDOW: u32 = 16;
-/// A larger round is not quick on any disk.
-pub const QUICK_KIB_MAX: u64 = 256;
+/// A store is under load while `LOADED_BATCHES` writes overlap, on average over `LOAD_ROUNDS` rounds.
+pub const LOADED_BATCHES: usize = 4;
+pub const LOAD_ROUNDS: usize = 8;
+/// The data threads end their round when it has this many writes, or this age.
+pub const ROUND_BATCHES_ENOUGH: usize = 48;
+pub const ROUND_WAIT_MAX_MS: u64 = 3;
 /// A round is no larger than what the disk syncs in this time, but may always have `ROUND_KIB_MIN`.
 pub const SYNC_TARGET_MS: u64 = 200;
 pub const ROUND_KIB_MIN: u64 = 256;
@@ -73,6 +74,10 @@ mod tests {
         let ms = |name: &str, ms: u64| format!("{name}: Duration = Duration::from_millis({ms});");
         let kib = |name: &str, kib: u64| format!("{name}: usize = {kib} * 1024;");
         let (pace, client) = ("node/store/src/storage/pace.rs", "client/src/settings.rs");
+        let (queue, rounds) = (
+            "node/store/src/storage/queue.rs",
+            "node/server/src/shard/rounds.rs",
+        );
         let originals = [
             (
                 "node/server/src/shard/driver.rs",
@@ -86,18 +91,16 @@ mod tests {
                 "node/server/src/peers/outbox.rs",
                 ms("BATCH_DELAY", BATCH_DELAY_MS),
             ),
-            (
-                "node/store/src/storage/queue.rs",
-                ms("BACKGROUND_MAX", BACKGROUND_MAX_MS),
-            ),
+            (queue, ms("BACKGROUND_MAX", BACKGROUND_MAX_MS)),
             (pace, ms("LINGER_MAX", LINGER_MAX_MS)),
             (pace, ms("SYNC_TARGET", SYNC_TARGET_MS)),
+            (queue, format!("LOADED_BATCHES: usize = {LOADED_BATCHES};")),
+            (queue, format!("LOAD_ROUNDS: usize = {LOAD_ROUNDS};")),
             (
-                pace,
-                format!("QUICK: Duration = Duration::from_micros({QUICK_US});"),
+                rounds,
+                format!("BATCHES_ENOUGH: usize = {ROUND_BATCHES_ENOUGH};"),
             ),
-            (pace, format!("QUICK_WINDOW: u32 = {QUICK_WINDOW};")),
-            (pace, kib("QUICK_BYTES_MAX", QUICK_KIB_MAX)),
+            (rounds, ms("WAIT_MAX", ROUND_WAIT_MAX_MS)),
             (pace, kib("ROUND_BYTES_MIN", ROUND_KIB_MIN)),
             (
                 client,

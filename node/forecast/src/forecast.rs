@@ -234,6 +234,9 @@ impl Scenario {
             answered_in_outages: None,
             resources: first.resources.clone(),
             cpu_us: cpu.collect(),
+            work: std::array::from_fn(|unit| {
+                runs.iter().map(|run| run.work[unit]).sum::<f64>() / all
+            }),
             traffic: TrafficRates {
                 between_servers: flow(runs.iter().map(|run| run.between_servers), seconds),
                 with_clients: flow(runs.iter().map(|run| run.with_clients), seconds),

@@ -43,9 +43,9 @@ fn a_transfer_across_shards_takes_a_vote_and_a_second_commit() {
 fn the_shards_of_one_server_vote_without_the_network() {
     for cores in [2, 16] {
         let load = format!("{TRANSFERS}\nshards = 64\nacross_shards = 1");
-        let rest = format!("copies = 1\n[server]\ncores = {cores}\n[costs]\nsync_ms = 20");
+        let rest = format!("copies = 1\n[server]\ncores = {cores}\n[costs]\nsync_ms = 6");
         let forecast = in_sync("[site.a]\nclients = 1", &load, &rest).sample();
-        assert_near(update_ms(&forecast), 2.0 * 20.0);
+        assert_near(update_ms(&forecast), 2.0 * 6.0);
         assert_eq!(forecast.traffic.between_servers.messages_per_s, 0.0);
     }
 }

@@ -3,23 +3,22 @@
 use understudy_forecast::{Forecast, Scenario};
 
 const BENCHMARKS: &str = include_str!("../../../docs/internals/benchmarks.md");
-/// Has the throughput of the machine that the default costs describe.
+/// Has the results of `understudy-jepsen fidelity` on the machine that the default costs describe.
 const FORECASTS: &str = include_str!("../../../docs/operate/forecast.md");
 const ERROR_MAX: f64 = 0.25;
 
-/// Forecasts a benchmark: three servers and the clients on one machine with two processors.
-fn forecast(algorithm: &str, clients: u64, reads: u64) -> Forecast {
+/// Forecasts 64 clients without a pause at the first of three sites, whose servers share one processor.
+fn forecast(algorithm: &str, primaries: &str, delay_ms: u64, load: &str) -> Forecast {
     let text = format!(
-        "[site.a]\nservers = 3\nclients = [{clients}, 0, 0]
+        "[site.a]\nclients = 64\n[site.b]\nclients = 0\n[site.c]\nclients = 0
         [link.lan]\nlatency_ms = 0\nmbit = 100_000
-        [server]\nshares_machine = \"all\"
-        [load]\nevery_ms = 0\nreads = {reads}
-        [replication]\nalgorithm = \"{algorithm}\"
-        [run]\ntransactions = {}",
-        (2_000 / clients).max(100)
+        [link.wan]\nlatency_ms = {delay_ms}\nmbit = 100_000
+        [server]\ncores = 1\nshares_machine = \"servers\"
+        [load]\nevery_ms = 0\n{load}
+        [replication]\nalgorithm = \"{algorithm}\"\nprimaries = \"{primaries}\""
     );
     let scenarios = Scenario::read("a benchmark", &text);
-    scenarios.unwrap_or_else(|errors| panic!("{errors}"))[0].forecast()
+    scenarios.unwrap_or_else(|errors| panic!("{errors}"))[0].sample()
 }
 
 /// Returns the number in the cell after `cell`, which is the first such cell from the text `after` on.
@@ -31,33 +30,35 @@ fn measured(page: &str, after: &str, cell: &str) -> f64 {
 }
 
 #[test]
-fn the_default_costs_reproduce_the_throughput_of_the_benchmarks() {
+fn the_default_costs_reproduce_the_measured_peaks() {
+    let transfers = "reads = 0\noperations = 2\ncounters = true\nacross_shards = 1";
     let rows = [
-        ("`lazy` puts, one client", "lazy", 1, 0),
-        ("`in_sync` puts, one client", "in_sync", 1, 0),
-        ("`lazy` puts, 64 clients", "lazy", 64, 0),
-        ("`in_sync` puts, 64 clients", "in_sync", 64, 0),
-        ("reads, 64 clients", "lazy", 64, 1),
+        ("gRPC", "lazy", "a", 0, "reads = 0.5"),
+        ("gRPC", "in_sync", "a", 0, "reads = 0.5"),
+        ("gRPC", "in_sync", "a", 5, "reads = 0.5"),
+        (
+            "HTTP",
+            "in_sync",
+            "b",
+            0,
+            "reads = 0.5\nprotocol = \"http\"",
+        ),
+        ("transfers", "in_sync", "spread", 0, transfers),
     ];
-    let mut report = String::new();
-    let mut fits = true;
-    for (row, algorithm, clients, reads) in rows {
-        let forecast = forecast(algorithm, clients, reads);
-        assert_eq!(forecast.overloaded, None, "{row}");
-        let forecast = forecast.transactions_per_s;
-        let measured = measured(FORECASTS, "## The default costs", row);
-        fits &= (forecast - measured).abs() <= ERROR_MAX * measured;
-        report += &format!("{row} | measured {measured}, forecast {forecast:.0}\n");
+    for (requests, algorithm, primaries, delay_ms, load) in rows {
+        let row = format!("{requests} | `{algorithm}` | {delay_ms} | peak");
+        let measured = measured(FORECASTS, "## How well forecasts fit", &row);
+        let forecast = forecast(algorithm, primaries, delay_ms, load).transactions_per_s;
+        assert!(
+            (forecast - measured).abs() <= ERROR_MAX * measured,
+            "{row}: {forecast:.0} instead of {measured}; the default costs in src/scenario/read.rs are out of date"
+        );
     }
-    assert!(
-        fits,
-        "the default costs in src/scenario/read.rs are out of date:\n{report}"
-    );
 }
 
 #[test]
 fn a_put_sends_as_many_bytes_as_in_the_benchmarks() {
-    let forecast = forecast("lazy", 64, 0);
+    let forecast = forecast("lazy", "a", 0, "reads = 0");
     let per_replica =
         forecast.traffic.between_servers.bytes_per_s / forecast.transactions_per_s / 2.0;
     let measured = measured(BENCHMARKS, "bytes are sent and written per put", "sent");

@@ -5,7 +5,7 @@ use understudy_forecast::{Forecast, Scenario};
 /// Sets all costs to zero, so that a test can enable single ones.
 const ZERO_COSTS: &str = "
     turn_us = 0\nwake_us = 0\nmessage_us = 0\noperation_us = 0\nrecord_us = 0\nbyte_ns = 0
-    sync_ms = 0\ndisk_mbyte = 1e6\nread_ms = 0\n";
+    http_us = 0\nitem_us = 0\ncommit_us = 0\nsync_cpu_us = 0\nsync_ms = 0\ndisk_mbyte = 1e6\nread_ms = 0\n";
 
 fn forecast(text: &str) -> Forecast {
     let scenarios = Scenario::read("test", text);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use understudy_forecast::dice::SeededRng;
 use understudy_forecast::result::Response;
 use understudy_forecast::scenario::{MachineSharing, Updates};
-use understudy_forecast::{Placement, Scenario};
+use understudy_forecast::{Forecast, Placement, Scenario};
 
 /// The approximate number of transactions in one run.
 const TRANSACTIONS: u64 = 1_500;
@@ -58,6 +58,10 @@ const HARDWARE: &[(&str, f64, f64)] = &[
     ("costs.message_us", 2.0, 200.0),
     ("costs.operation_us", 1.0, 2_000.0),
     ("costs.record_us", 5.0, 500.0),
+    ("costs.http_us", 2.0, 200.0),
+    ("costs.item_us", 1.0, 100.0),
+    ("costs.commit_us", 5.0, 200.0),
+    ("costs.sync_cpu_us", 20.0, 500.0),
     ("costs.byte_ns", 0.5, 50.0),
     ("costs.client_us", 5.0, 500.0),
     ("costs.sync_ms", 0.05, 10.0),
@@ -89,7 +93,7 @@ fn random(rng: &mut SeededRng) -> Deployment {
     it.set("server.cores", rng.pick(&[1, 2, 2, 4, 8]));
     it.set(
         "server.shares_machine",
-        rng.pick(&["none", "none", "site", "all"]),
+        rng.pick(&["none", "none", "site", "servers", "all"]),
     );
     it.set("server.cache_objects", rng.pick(&[0, 100, 1_000, 1_000]));
     let algorithm = *rng.pick(&[
@@ -131,7 +135,7 @@ fn busiest(scenario: &Scenario, rates: &[Rates], all_replicas: bool) -> (String,
     let machine = |server: usize| match scenario.server.shares_machine {
         MachineSharing::None => server,
         MachineSharing::Site => sites[server],
-        MachineSharing::All => 0,
+        MachineSharing::Servers | MachineSharing::All => 0,
     };
     // An endpoint is a server, or with `true` the clients at its site.
     let path = |(from, from_client): (usize, bool), (to, to_client): (usize, bool)| {
@@ -239,6 +243,7 @@ fn no_resource_carries_more_than_its_capacity() {
         let machines = match scenario.server.shares_machine {
             MachineSharing::None => scenario.servers(),
             MachineSharing::Site => scenario.sites.len(),
+            MachineSharing::Servers => 2,
             MachineSharing::All => 1,
         };
         let cpu = forecast.cpu_us.values().sum::<f64>() / 1e6 * forecast.transactions_per_s;
@@ -277,11 +282,49 @@ fn the_throughput_under_overload_fits_all_resources() {
     });
 }
 
+/// Returns whether no mean response time has grown by more than it takes to pass a request and its response to another thread,
+/// at the server and at the client. A machine with more cores has more threads.
+fn only_wakes_threads(before: &Forecast, after: &Forecast) -> bool {
+    let waking_ms = 4.0 * (before.costs.turn_us + before.costs.wake_us) / 1e3;
+    let means = |forecast: &Forecast| {
+        let times = forecast
+            .sites
+            .iter()
+            .flat_map(|it| [&it.reads, &it.updates]);
+        Vec::from_iter(times.map(|it| it.as_ref().map(|times| times.mean_ms)))
+    };
+    let mut pairs = means(before).into_iter().zip(means(after));
+    pairs.all(|(old, new)| old.zip(new).is_none_or(|(old, new)| new <= old + waking_ms))
+}
+
+#[test]
+fn no_faster_disk_lowers_the_throughput_of_a_mixed_load() {
+    for (clients, reads) in [(20, 0.9), (3, 0.0)] {
+        let rates = [0.05, 0.1, 0.2, 0.28, 0.35, 0.5, 1.0].map(|sync_ms| {
+            let text = format!(
+                "site.a = {{ servers = 3, clients = {clients} }}\nload = {{ every_ms = 0, reads = {reads:?} }}
+                costs.sync_ms = {sync_ms:?}\nrun.transactions = 200"
+            );
+            Scenario::read("disks", &text).unwrap()[0].sample().transactions_per_s
+        });
+        for (index, rate) in rates.iter().enumerate() {
+            assert!(
+                rates[index..].iter().all(|slower| *slower < 1.1 * rate),
+                "{rates:?}"
+            );
+        }
+    }
+}
+
 #[test]
 fn better_hardware_is_never_clearly_worse() {
     for_each_seed(30, |rng| {
         let deployment = random(rng);
         let before = deployment.scenario().sample();
+        if before.failed_share > 0.0 {
+            // Which transactions meet their deadline is then mostly chance.
+            return None;
+        }
         let mut improvements = vec![("server.cores", 2.0), ("server.cache_objects", 4.0)];
         for _ in 0..3 {
             let ((key, good, worst), factor) = (rng.pick(HARDWARE), *rng.pick(&[1.5, 3.0, 10.0]));
@@ -294,7 +337,8 @@ fn better_hardware_is_never_clearly_worse() {
             let after = better.scenario().sample();
             // Clients without a pause have the mean response time that their throughput implies.
             let (from, to) = (before.transactions_per_s, after.transactions_per_s);
-            (to * CLEARLY < from).then(|| {
+            let is_hand_over = key == "server.cores" && only_wakes_threads(&before, &after);
+            (to * CLEARLY < from && !is_hand_over).then(|| {
                 format!(
                     "{key} = {new} lowers the throughput from {from:.0} to {to:.0} in\n{}",
                     deployment.text()

@@ -1,50 +1,58 @@
 //! Tests `understudy advise` with writers at another site than the primaries. It must recommend the command that helps,
 //! and the gain measured after that command must match the predicted gain.
 
-use super::cluster::{Cluster, SITES};
-use super::load::{Clients, Pace};
+use super::cluster::Cluster;
 use crate::say;
-use crate::understudy::Mode;
 use anyhow::{Context, bail};
 use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
 use tokio::process::Command;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
+use understudy_devcluster::testbed::{Load, SITES, Testbed, Traffic};
 
-const NAMESPACE: &str = "moved";
-const DELAY: Duration = Duration::from_millis(20);
-const CLIENTS: u32 = 8;
-const PER_SECOND: f64 = 200.0;
+const DELAY_MS: u64 = 20;
 const WATCHED_S: u64 = 10;
 /// The timeout for the primaries to move to their writers.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the mismatches between the advice and the measurements.
 pub async fn check(
-    cluster: &Cluster,
+    cluster: &mut Cluster,
     binary: &Path,
     length: Duration,
 ) -> anyhow::Result<Vec<String>> {
-    let delay_rule = cluster.add_delay(DELAY);
-    // The clients are at the first site, the primaries at the second.
-    let sites = [SITES[1], SITES[0], SITES[2]];
-    cluster.create(NAMESPACE, Mode::Lazy, sites).await?;
-    let clients = Clients::connect(cluster, NAMESPACE, CLIENTS).await?;
-    let pace = Pace::Open(PER_SECOND);
-    let before = clients.run(pace, length, 1).await?;
+    cluster.set_delay(DELAY_MS);
+    let load = Load {
+        traffic: Traffic::Distant,
+        clients: 8,
+        per_second: Some(200.0),
+        reads: 0.5,
+        ..Load::default()
+    };
+    let (namespace, endpoints) = (load.namespace(), cluster.endpoints().join(","));
+    let flags = [
+        "--endpoints",
+        &endpoints,
+        "--namespace",
+        &namespace,
+        "--site",
+        SITES[0],
+    ];
+    let testbed = &mut cluster.testbed;
+    let before = testbed.measure(load, length, 1).await?;
     let watched = Duration::from_secs(WATCHED_S + 5);
     let seconds = WATCHED_S.to_string();
     let args = ["advise", "--for", &seconds, "-o", "json"];
     let (load_result, advice) = tokio::join!(
-        clients.run(pace, watched, 2),
-        understudy(cluster, binary, &args)
+        testbed.measure(load, watched, 2),
+        understudy(binary, &args, &flags)
     );
     load_result?;
     let advice: Value = serde_json::from_str(&advice?).context("the answer of advise")?;
     let best = &advice["advice"][0];
     let command = best["command"].as_str().unwrap_or_default();
-    let expected = format!("understudy namespace alter {NAMESPACE} --primary-near-writers");
+    let expected = format!("understudy namespace alter {namespace} --primary-near-writers");
     say!("advise: {command}");
     if command != expected {
         return Ok(vec![format!(
@@ -52,10 +60,9 @@ pub async fn check(
         )]);
     }
     let args: Vec<&str> = command.split(' ').skip(1).collect();
-    understudy(cluster, binary, &args).await?;
-    wait_for_primaries(cluster, &clients, pace).await?;
-    let after = clients.run(pace, length, 3).await?;
-    cluster.remove_delay(delay_rule);
+    understudy(binary, &args, &flags).await?;
+    wait_for_primaries(testbed, load).await?;
+    let after = testbed.measure(load, length, 3).await?;
     let gain = before.mean_ms - after.mean_ms;
     let predicted = best["gain_ms"].as_f64().unwrap_or_default();
     let within = best["within_ms"].as_f64().unwrap_or_default();
@@ -69,13 +76,10 @@ pub async fn check(
     Ok(Vec::from_iter((!fits).then_some(miss)))
 }
 
-/// Runs `understudy` as an operator at the clients' site would, and returns its stdout.
-async fn understudy(cluster: &Cluster, binary: &Path, args: &[&str]) -> anyhow::Result<String> {
+/// Runs `understudy`, and returns its stdout.
+async fn understudy(binary: &Path, args: &[&str], flags: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new(binary);
-    command
-        .args(args)
-        .args(["--endpoints", &cluster.endpoints().join(",")]);
-    command.args(["--namespace", NAMESPACE, "--site", SITES[0]]);
+    command.args(args).args(flags);
     let output = command.kill_on_drop(true).output().await;
     let output = output.with_context(|| args.join(" "))?;
     if !output.status.success() {
@@ -86,25 +90,21 @@ async fn understudy(cluster: &Cluster, binary: &Path, args: &[&str]) -> anyhow::
 }
 
 /// Waits until the primaries are at the clients' site. Keeps writing, because primaries follow only active writers.
-async fn wait_for_primaries(
-    cluster: &Cluster,
-    clients: &Clients,
-    pace: Pace,
-) -> anyhow::Result<()> {
-    let manager = cluster.client().cluster();
+async fn wait_for_primaries(testbed: &mut Testbed, load: Load) -> anyhow::Result<()> {
+    let control = testbed.control.clone();
+    let manager = control.cluster();
     let nodes = manager.nodes().await?.nodes;
     let near = nodes.iter().find(|node| node.site == SITES[0]);
     let near = near.context("no node is at the clients' site")?.node;
     let until = Instant::now() + TIMEOUT;
     loop {
-        clients.run(pace, Duration::from_secs(1), 4).await?;
-        let shards = manager.shards(Some(NAMESPACE)).await?.shards;
+        testbed.measure(load, Duration::from_secs(2), 4).await?;
+        let shards = manager.shards(Some(&load.namespace())).await?.shards;
         if shards.iter().all(|shard| shard.primary == near) {
             return Ok(());
         }
         if Instant::now() >= until {
             bail!("the primaries do not follow their writers");
         }
-        sleep(Duration::from_millis(100)).await;
     }
 }

@@ -1,37 +1,41 @@
 //! The measured cluster: three nodes at three sites with delay between them. The managers have no delay to any site,
-//! and the clients are at the first site.
+//! and the clients share the network namespace of the first site's node.
 
+use super::relay;
 use crate::machines::{HarnessDevice, Isolation, Machines};
 use crate::network::{Link, Rule};
 use crate::process::Start;
 use crate::system::{Client as Worker, Guarantees, Host, Member, Role, System};
 use crate::understudy::{ClusterPlan, Mode, Understudy};
 use crate::workload::Interface;
-use anyhow::{Context, bail};
+use anyhow::Context;
 use futures::future::BoxFuture;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
-use understudy_client::v1::{NamespacePolicy, namespace_policy};
-use understudy_client::{Client, ReadLevel, Settings};
+use understudy_client::ReadLevel;
+use understudy_devcluster::local_cluster::ready::control_client;
+use understudy_devcluster::testbed::{Processors, SITES, Setup, Testbed};
 
 const MANAGERS: usize = 3;
-pub const SITES: [&str; 3] = ["a", "b", "c"];
-pub const SHARDS: u32 = 16;
-const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const SHARDS: u32 = 16;
 
 pub struct Cluster {
     machines: Machines,
-    client: Client,
+    pub testbed: Testbed,
+    /// The latency of the network without added delay.
+    relay_ms: f64,
+    /// The added delay in ms, and the id of its rule.
+    delay: Option<(u64, u64)>,
 }
 
 impl Cluster {
+    /// The calling thread must be on the servers' processor.
     pub async fn start(
         binary: &Path,
         dir: &Path,
         device: HarnessDevice,
+        processors: Processors,
     ) -> anyhow::Result<Cluster> {
         let system = Arc::new(WithSites(Arc::new(Understudy::new(ClusterPlan {
             binary: binary.to_path_buf(),
@@ -51,60 +55,47 @@ impl Cluster {
         }))));
         let isolation = Isolation::default();
         let machines = Machines::new(&*system, dir, Some(device), isolation, 1)?;
+        relay::isolate(
+            machines
+                .network()
+                .expect("each process has its own network"),
+            processors,
+        )?;
         machines.start_all().await?;
         system.prepare(machines.hosts().to_vec()).await?;
-        let client = connect(&machines).await?;
-        Ok(Cluster { machines, client })
-    }
-
-    pub fn client(&self) -> &Client {
-        &self.client
-    }
-
-    /// The process ids of all nodes and managers.
-    pub fn pids(&self) -> Vec<u32> {
-        let processes = self.machines.processes().iter();
-        processes.filter_map(|process| process.pid()).collect()
-    }
-
-    /// Returns a client with its own connections.
-    pub async fn new_client(&self) -> anyhow::Result<Client> {
-        connect(&self.machines).await
+        let first = &machines.hosts()[MANAGERS];
+        let relay_ms = relay::latency_ms((first.address, first.port).into())?;
+        let setup = Setup {
+            processors,
+            shards: SHARDS,
+            latency_ms: relay_ms,
+        };
+        let control = control_client(endpoints(&machines)).await?;
+        let pids = machines.processes().iter().map(|process| process.pid());
+        let pids: Vec<u32> = pids.collect::<Option<_>>().context("a server has exited")?;
+        let network = format!("/proc/{}/ns/net", pids[MANAGERS]);
+        let (managers, nodes) = pids.split_at(MANAGERS);
+        let endpoint = endpoints(&machines).remove(0);
+        let mut testbed = Testbed::new(setup, control, endpoint, nodes.to_vec(), managers)?;
+        testbed.network = Some(network.into());
+        Ok(Cluster {
+            machines,
+            testbed,
+            relay_ms,
+            delay: None,
+        })
     }
 
     pub fn endpoints(&self) -> Vec<String> {
         endpoints(&self.machines)
     }
 
-    /// Creates a namespace with its primaries at the first of `sites`, and waits until all replicas exist.
-    pub async fn create(&self, name: &str, mode: Mode, sites: [&str; 3]) -> anyhow::Result<()> {
-        let policy = NamespacePolicy {
-            mode: match mode {
-                Mode::Lazy => namespace_policy::Mode::Lazy.into(),
-                Mode::InSync => namespace_policy::Mode::InSync.into(),
-            },
-            copies: SITES.len() as u32,
-            shards: SHARDS,
-            sites: sites.map(String::from).into(),
-            ..NamespacePolicy::default()
-        };
-        let cluster = self.client.cluster();
-        cluster.create_namespace(name, policy, true).await?;
-        let until = Instant::now() + TIMEOUT;
-        loop {
-            let status = cluster.status().await?;
-            if status.shards_without_primary == 0 && status.shards_short_of_copies == 0 {
-                return Ok(());
-            }
-            if Instant::now() >= until {
-                bail!("the namespace {name} does not get all its copies");
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+    pub fn delay_ms(&self) -> u64 {
+        self.delay.map_or(0, |(delay_ms, _)| delay_ms)
     }
 
-    /// Delays all packets between sites by `delay`. Returns the rule's id for `remove_delay`.
-    pub fn add_delay(&self, delay: Duration) -> u64 {
+    /// Delays all packets between sites.
+    pub fn set_delay(&mut self, delay_ms: u64) {
         let harness = self.machines.members().len();
         let [a, b, c] = [MANAGERS, MANAGERS + 1, MANAGERS + 2];
         let links: [Link; 5] = [(a, b), (a, c), (b, c), (harness, b), (harness, c)];
@@ -112,22 +103,18 @@ impl Cluster {
             .into_iter()
             .flat_map(|(from, to)| [(from, to), (to, from)]);
         let rule = Rule {
-            delay,
+            delay: Duration::from_millis(delay_ms),
             ..Rule::default()
         };
         let network = self
             .machines
             .network()
             .expect("each process has its own network");
-        network.install(both.collect(), rule)
-    }
-
-    pub fn remove_delay(&self, rule_id: u64) {
-        let network = self
-            .machines
-            .network()
-            .expect("each process has its own network");
-        network.remove(rule_id);
+        let new = (delay_ms, network.install(both.collect(), rule));
+        if let Some((_, old_rule)) = self.delay.replace(new) {
+            network.remove(old_rule);
+        }
+        self.testbed.setup.latency_ms = delay_ms as f64 + self.relay_ms;
     }
 
     pub async fn end(&self) {
@@ -140,16 +127,6 @@ fn endpoints(machines: &Machines) -> Vec<String> {
     nodes
         .map(|host| format!("http://{}:{}", host.address, host.port))
         .collect()
-}
-
-async fn connect(machines: &Machines) -> anyhow::Result<Client> {
-    let settings = Settings {
-        site: SITES[0].to_string(),
-        deadline: Duration::from_secs(20),
-        ..Settings::default()
-    };
-    let client = Client::connect_with(endpoints(machines), settings).await;
-    client.context("connecting to the nodes")
 }
 
 /// Understudy with a site for each node, and with managers that move primaries to their writers quickly.

@@ -1,35 +1,27 @@
-//! Forecasts the scenario of a measurement, and compares the two.
+//! Compares the measurements of a load with its forecast.
 
-use super::cluster::SHARDS;
-use super::load::{Sample, VALUE_BYTES};
 use std::fmt;
+use understudy_devcluster::measure::statistics::median;
+use understudy_devcluster::testbed::{Load, Sample, Traffic};
+use understudy_forecast::Forecast;
 use understudy_forecast::result::{Response, number};
-use understudy_forecast::scenario::Costs;
-use understudy_forecast::{Forecast, Scenario};
 
-/// The allowed relative error of a forecast, unless the spread of the measurements is larger.
+/// The allowed relative error of a forecast. A response time may also be off by `ERROR_MS_MAX`.
 const ERROR_MAX: f64 = 0.25;
-/// The latency of one packet through the harness's network thread when it is idle.
-const HOP_MS: f64 = 0.05;
-/// The number of transactions that a forecast simulates.
-const TRANSACTIONS: u32 = 12_000;
+const ERROR_MS_MAX: f64 = 0.5;
 
-#[derive(Clone, Debug)]
-pub struct Conditions {
-    pub mode: &'static str,
-    /// The one-way delay between two sites.
-    pub delay_ms: u64,
-    /// The label of the load in the table: "peak", or a percentage of the peak.
-    pub load: String,
-    /// The request rate, or `None` for a closed loop.
-    pub per_second: Option<f64>,
-    pub clients: u32,
-    pub costs: Costs,
-}
+pub const HEADING: &str = concat!(
+    "                                       transactions/s          update ms            read ms   server CPU us   client CPU us\n",
+    "requests   delay ms  mode     load  measured forecast  measured forecast  measured forecast   meas.  forec.   meas.  forec.",
+);
 
 #[derive(Clone, Debug)]
 pub struct Row {
-    pub conditions: Conditions,
+    pub load: Load,
+    /// The one-way delay between two sites.
+    pub delay_ms: u64,
+    /// The load in per cent of the peak, or `None` for the peak.
+    pub percent: Option<u64>,
     pub measured: Vec<Sample>,
     pub forecast: Forecast,
 }
@@ -37,95 +29,81 @@ pub struct Row {
 /// One metric, measured and forecast.
 struct Figure {
     name: &'static str,
+    /// The median of the measurements.
     measured: f64,
     /// The difference between the highest and the lowest measurement.
     spread: f64,
     /// `None`: the forecast says that the servers are overloaded.
     forecast: Option<f64>,
-}
-
-pub const HEADING: &str = "delay ms  mode     load    transactions/s: measured   forecast  update ms: measured   forecast  read ms: measured   forecast";
-
-impl Conditions {
-    /// A closed loop: each client sends its next request when the previous one completes.
-    pub fn closed(mode: &'static str, delay_ms: u64, clients: u32, costs: Costs) -> Conditions {
-        Conditions {
-            mode,
-            delay_ms,
-            load: "peak".to_string(),
-            per_second: None,
-            clients,
-            costs,
-        }
-    }
-
-    pub fn forecast(&self) -> anyhow::Result<Forecast> {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let pace = match self.per_second {
-            None => "arrivals = \"closed\"\nevery_ms = 0".to_string(),
-            Some(per_second) => {
-                let every_ms = 1e3 * f64::from(self.clients) / per_second;
-                format!("arrivals = \"open\"\nevery_ms = {every_ms:.4}")
-            }
-        };
-        let text = format!(
-            "[site.a]\nclients = {}\n[site.b]\nclients = 0\n[site.c]\nclients = 0
-            [link.lan]\nlatency_ms = {HOP_MS}\nmbit = 10_000
-            [link.wan]\nlatency_ms = {}\nmbit = 10_000
-            [server]\ncores = {cores}\nshares_machine = \"all\"
-            [load]\n{pace}\nreads = 0.5\nvalue_bytes = {VALUE_BYTES}\nshards = {SHARDS}
-            [replication]\nalgorithm = \"{}\"\nplacement = [\"a-1 b-1 c-1\"]
-            [run]\ntransactions = {}
-            {}",
-            self.clients,
-            self.delay_ms as f64 + HOP_MS,
-            self.mode,
-            (TRANSACTIONS / self.clients).max(20),
-            self.costs,
-        );
-        let scenarios = Scenario::read("a measurement", &text)?;
-        Ok(scenarios[0].forecast())
-    }
+    /// The error that is allowed however small the figure is.
+    slack: f64,
 }
 
 impl Row {
-    pub fn per_second(&self) -> f64 {
-        mean(&self.measured, |sample| sample.per_second)
+    pub fn median(&self, metric: fn(&Sample) -> f64) -> f64 {
+        median(self.measured.iter().map(metric)).unwrap_or_default()
     }
 
-    fn figures(&self) -> [Figure; 3] {
-        let median = |times: &Option<Response>| times.as_ref().map(|times| times.p50_ms);
-        let has_forecast = self.forecast.overloaded.is_none();
-        let figure = |name, metric: fn(&Sample) -> f64, forecast: Option<f64>| Figure {
+    fn figure(
+        &self,
+        name: &'static str,
+        metric: fn(&Sample) -> f64,
+        forecast: Option<f64>,
+        slack: f64,
+    ) -> Figure {
+        let values = || self.measured.iter().map(metric);
+        Figure {
             name,
-            measured: mean(&self.measured, metric),
-            spread: spread(&self.measured, metric),
-            forecast: forecast.filter(|_| has_forecast),
-        };
+            measured: self.median(metric),
+            spread: values().fold(0.0, f64::max) - values().fold(f64::MAX, f64::min),
+            forecast: forecast.filter(|_| self.forecast.overloaded.is_none()),
+            slack,
+        }
+    }
+
+    /// Returns the throughput, and the median times of updates and reads.
+    fn figures(&self) -> [Figure; 3] {
+        // A load without reads has a measured time of 0.
+        let median = |times: &Option<Response>| Some(times.as_ref().map_or(0.0, |it| it.p50_ms));
+        let Forecast {
+            transactions_per_s,
+            updates,
+            reads,
+            ..
+        } = &self.forecast;
         [
-            figure(
+            self.figure(
                 "transactions/s",
-                |s| s.per_second,
-                Some(self.forecast.transactions_per_s),
+                |it| it.per_second,
+                Some(*transactions_per_s),
+                0.0,
             ),
-            figure("update ms", |s| s.update_ms, median(&self.forecast.updates)),
-            figure("read ms", |s| s.read_ms, median(&self.forecast.reads)),
+            self.figure(
+                "update ms",
+                |it| it.update_ms,
+                median(updates),
+                ERROR_MS_MAX,
+            ),
+            self.figure("read ms", |it| it.read_ms, median(reads), ERROR_MS_MAX),
         ]
     }
 
-    fn update(&self) -> Figure {
-        let [_, update, _] = self.figures();
-        update
+    fn requests(&self) -> &'static str {
+        match self.load.traffic {
+            Traffic::Direct | Traffic::Distant => "gRPC",
+            Traffic::Forwarded => "HTTP",
+            Traffic::Transfers => "transfers",
+        }
+    }
+
+    fn share(&self) -> String {
+        self.percent
+            .map_or("peak".to_string(), |percent| format!("{percent} %"))
     }
 
     fn name(&self) -> String {
-        let Conditions {
-            mode,
-            delay_ms,
-            load,
-            ..
-        } = &self.conditions;
-        format!("{mode}, {delay_ms} ms, {load}")
+        let (requests, mode) = (self.requests(), self.load.mode());
+        format!("{requests}, {mode}, {} ms, {}", self.delay_ms, self.share())
     }
 
     /// Describes the figures that do not fit, each with the forecast's bottleneck.
@@ -150,24 +128,41 @@ impl Row {
 
 impl Figure {
     fn fits(&self) -> bool {
-        let tolerance = (ERROR_MAX * self.measured).max(self.spread);
-        let error = self
-            .forecast
-            .map(|forecast| (forecast - self.measured).abs());
-        error.is_some_and(|error| error <= tolerance)
+        self.is_within(self.slack)
     }
+
+    fn is_within(&self, slack: f64) -> bool {
+        let tolerance = (ERROR_MAX * self.measured).max(slack);
+        self.forecast
+            .is_some_and(|forecast| (forecast - self.measured).abs() <= tolerance)
+    }
+}
+
+/// Says how many of the rows fit, also if the spread of the measurements takes the place of `ERROR_MS_MAX`.
+pub fn counts(rows: &[Row]) -> String {
+    let count = |fits: fn(&Figure) -> bool| {
+        rows.iter()
+            .filter(|row| row.figures().iter().all(fits))
+            .count()
+    };
+    let percent = 100.0 * ERROR_MAX;
+    format!(
+        "{} of {} rows are within {percent} % or {ERROR_MS_MAX} ms, and {} within {percent} % or the spread of their measurements",
+        count(Figure::fits),
+        rows.len(),
+        count(|figure| figure.is_within(figure.spread)),
+    )
 }
 
 /// Describes the settings in which one mode has clearly faster updates and the forecast prefers the other.
 pub fn wrong_choices(rows: &[Row]) -> Vec<String> {
-    let (lazy, in_sync): (Vec<&Row>, Vec<&Row>) =
-        rows.iter().partition(|row| row.conditions.mode == "lazy");
+    let (in_sync, lazy): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(|row| row.load.in_sync);
     let both_modes = lazy.into_iter().zip(in_sync);
     let wrong = both_modes.filter_map(|(lazy, in_sync)| {
-        let (one, other) = (lazy.update(), in_sync.update());
+        let ([_, one, _], [_, other, _]) = (lazy.figures(), in_sync.figures());
         let real = one.measured - other.measured;
         let forecast = one.forecast? - other.forecast?;
-        let is_clear = real.abs() > one.spread.max(other.spread);
+        let is_clear = real.abs() > one.spread.max(other.spread).max(ERROR_MS_MAX);
         let wrong = is_clear && real.signum() != forecast.signum();
         wrong.then(|| {
             let better = if real < 0.0 { lazy } else { in_sync };
@@ -177,66 +172,69 @@ pub fn wrong_choices(rows: &[Row]) -> Vec<String> {
     wrong.collect()
 }
 
-fn mean(samples: &[Sample], metric: fn(&Sample) -> f64) -> f64 {
-    samples.iter().map(metric).sum::<f64>() / samples.len().max(1) as f64
-}
-
-fn spread(samples: &[Sample], metric: fn(&Sample) -> f64) -> f64 {
-    let values = samples.iter().map(metric);
-    let highest = values.clone().fold(f64::MIN, f64::max);
-    let lowest = values.fold(f64::MAX, f64::min);
-    (highest - lowest).max(0.0)
-}
-
 /// A line below [`HEADING`].
 impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Conditions {
-            mode,
-            delay_ms,
-            load,
-            ..
-        } = &self.conditions;
-        write!(f, "{delay_ms:>8}  {mode:<7}  {load:<6}")?;
-        let widths = [24, 19, 17];
-        for (figure, width) in self.figures().iter().zip(widths) {
-            let mark = if figure.fits() { "" } else { " !" };
+        let (requests, mode, share) = (self.requests(), self.load.mode(), self.share());
+        write!(
+            f,
+            "{requests:<9}  {:>8}  {mode:<7}  {share:<5}",
+            self.delay_ms
+        )?;
+        for figure in self.figures() {
+            let mark = if figure.fits() { ' ' } else { '!' };
             let forecast = figure.forecast.map_or("-".to_string(), number);
-            let measured = number(figure.measured);
-            write!(
-                f,
-                "  {measured:>width$}  {:>9}",
-                format!("{forecast}{mark}")
-            )?;
+            write!(f, " {:>8} {forecast:>8}{mark}", number(figure.measured))?;
         }
-        Ok(())
+        let clients = self.forecast.cpu_us["clients"];
+        let servers = self.forecast.cpu_us.values().sum::<f64>() - clients;
+        let times = [
+            self.median(|it| it.server_us),
+            servers,
+            self.median(|it| it.client_us),
+            clients,
+        ];
+        times
+            .iter()
+            .try_for_each(|us| write!(f, " {:>6} ", number(*us)))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use understudy_devcluster::testbed::{Processors, Setup};
+    use understudy_forecast::Scenario;
 
-    /// `update_ms` is the measured update latency; `None` makes it equal to the forecast.
-    fn row(mode: &'static str, update_ms: Option<f64>) -> Row {
-        let scenario = &Scenario::read("usual", "[site.a]").unwrap()[0];
-        let conditions = Conditions {
-            mode,
-            delay_ms: 20,
-            load: "30 %".to_string(),
-            per_second: Some(200.0),
+    /// Returns a row that is measured as forecast, except for `update_ms`, which maps the forecast to the measurement.
+    fn row(in_sync: bool, update_ms: fn(f64) -> f64) -> Row {
+        let load = Load {
+            in_sync,
             clients: 8,
-            costs: scenario.costs,
+            per_second: Some(200.0),
+            reads: 0.5,
+            ..Load::default()
         };
-        let forecast = conditions.forecast().unwrap();
+        let setup = Setup {
+            processors: Processors {
+                servers: 0,
+                clients: 1,
+            },
+            shards: 16,
+            latency_ms: 20.0,
+        };
+        let costs = Scenario::read("usual", "[site.a]").unwrap()[0].costs;
+        let forecast = load.scenario(&setup, &costs, 1_000).unwrap().forecast();
         let sample = Sample {
             per_second: 200.0,
             read_ms: forecast.reads.as_ref().unwrap().p50_ms,
-            update_ms: update_ms.unwrap_or(forecast.updates.as_ref().unwrap().p50_ms),
+            update_ms: update_ms(forecast.updates.as_ref().unwrap().p50_ms),
             ..Sample::default()
         };
         Row {
-            conditions,
+            load,
+            delay_ms: 20,
+            percent: Some(30),
             measured: vec![sample],
             forecast,
         }
@@ -244,17 +242,18 @@ mod tests {
 
     #[test]
     fn misses_and_wrong_choices_are_reported() {
-        let (lazy, in_sync) = (row("lazy", None), row("in_sync", None));
-        assert_eq!(lazy.misses(), Vec::<String>::new());
-        assert_eq!(in_sync.misses(), Vec::<String>::new());
-        assert!(wrong_choices(&[lazy, in_sync]).is_empty());
-        // Implausible measurements.
-        let (lazy, in_sync) = (row("lazy", Some(90.0)), row("in_sync", Some(2.0)));
-        let misses = lazy.misses();
-        assert!(
-            misses[0].starts_with("lazy, 20 ms, 30 %: update ms is 90.0"),
-            "{misses:?}"
-        );
-        assert_eq!(wrong_choices(&[lazy, in_sync]).len(), 1);
+        let rows = [row(false, |it| it + 0.4), row(true, |it| it * 1.3)];
+        assert!(rows.iter().all(|row| row.misses().is_empty()));
+        assert!(wrong_choices(&rows).is_empty());
+        let expected = "2 of 2 rows are within 25 % or 0.5 ms, and 1 within 25 %";
+        assert!(counts(&rows).starts_with(expected), "{}", counts(&rows));
+        let rows = [row(false, |it| it + 0.6), row(true, |it| it * 1.4)];
+        assert!(counts(&rows).starts_with("0 of 2 rows"));
+
+        let rows = [row(false, |_| 90.0), row(true, |_| 2.0)];
+        let misses = rows[0].misses();
+        let expected = "gRPC, lazy, 20 ms, 30 %: update ms is 90.0";
+        assert!(misses[0].starts_with(expected), "{misses:?}");
+        assert_eq!(wrong_choices(&rows).len(), 1);
     }
 }

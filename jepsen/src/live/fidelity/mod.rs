@@ -1,34 +1,35 @@
 //! The `fidelity` command: compares forecasts with measurements of real processes on a network with added delay.
 //!
-//! `cluster` starts three nodes at three sites, `load` runs clients, and `processors` measures CPU time. `calibrate`
-//! fits the cost model to the first load, `compare` forecasts and checks all other loads, and `advice` tests that
-//! `understudy advise` detects writers that moved.
+//! `cluster` starts three nodes at three sites, and `relay` keeps their network off the servers' processor. The loads and the
+//! fit of the costs are those of [`understudy_devcluster::testbed`]. `compare` checks a forecast against its measurements, and
+//! `advice` tests that `understudy advise` detects writers that moved.
 //!
-//! The first load is lazy and has no delay. It measures the CPU time of the servers, the clients and the harness's
-//! network. The costs of messages and clients are fitted to it and then stay fixed. For each delay and mode, the peak
-//! is measured with 64 clients, then 30, 60 and 90 % of the peak, three times each. A forecast fits if throughput and
-//! medians are within 25 %, or within the spread of the measurements if that is larger.
+//! The costs are fitted first, to loads and a delay that are not judged, and then stay fixed. For each delay and mode, the
+//! peak is measured with 64 clients, then 30, 60 and 90 % of the peak, three times each.
 
 mod advice;
-mod calibrate;
 mod cluster;
 mod compare;
-mod load;
-mod processors;
+mod relay;
 
 use super::machines::{HarnessDevice, enter_network};
 use super::sandbox::why_not_isolated;
-use super::understudy::Mode;
 use crate::{note, say};
 use anyhow::{Context, bail};
-use calibrate::calibrated;
 use cluster::Cluster;
-use compare::{Conditions, Row};
-use load::{Clients, Pace};
+use compare::Row;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use understudy_devcluster::testbed::{Load, Processors, Traffic, calibrate, disk};
 use understudy_forecast::Scenario;
 use understudy_forecast::scenario::Costs;
+
+/// The delay and the length of the loads to which the costs are fitted.
+const CALIBRATION_DELAY_MS: u64 = 1;
+const CALIBRATION_LENGTH: Duration = Duration::from_secs(6);
+/// The length of a forecast's run.
+const SIMULATED_S: f64 = 2.0;
+const TRANSACTIONS_MIN: u32 = 5_000;
 
 /// Compare forecasts with a cluster of real processes, on a network that delays packets.
 ///
@@ -49,7 +50,7 @@ pub struct Fidelity {
     seconds: u64,
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     clients: u32,
-    /// The output of `understudy bench costs` on this machine [default: run it first]
+    /// The output of `understudy bench costs` on this machine [default: measure the same loads first]
     #[arg(long, value_name = "FILE")]
     costs: Option<PathBuf>,
     /// Also check that `understudy advise` detects writers that moved: run the command that it recommends, and measure
@@ -67,7 +68,13 @@ impl Fidelity {
             bail!("each site needs its own network: {why}");
         }
         let binary = super::cli::find_binary(self.binary.as_deref())?;
-        let costs = self.costs(&binary)?;
+        let costs = self.costs.as_deref().map(read_costs).transpose()?;
+        let processors = Processors::choose()?;
+        if processors.servers == processors.clients {
+            note!(
+                "warning: with one processor, the clients and the network take time from the servers"
+            );
+        }
         let scratch = tempfile::Builder::new()
             .prefix("understudy-fidelity-")
             .tempdir()?;
@@ -76,10 +83,16 @@ impl Fidelity {
         let thread = std::thread::Builder::new().name("harness".to_string());
         let work = move || -> anyhow::Result<u8> {
             let device = enter_network()?;
+            processors.join_servers()?;
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .enable_all()
                 .build()?;
-            let code = runtime.block_on(self.until_interrupted(&binary, costs, &dir, device));
+            let code = runtime.block_on(async {
+                tokio::select! {
+                    code = self.compare(&binary, costs, &dir, device, processors) => code,
+                    _ = tokio::signal::ctrl_c() => bail!("interrupted; all processes end"),
+                }
+            });
             runtime.shutdown_timeout(Duration::from_secs(2));
             code
         };
@@ -87,81 +100,54 @@ impl Fidelity {
         ran.map_err(|_| anyhow::anyhow!("the harness panicked"))?
     }
 
-    fn costs(&self, binary: &Path) -> anyhow::Result<Costs> {
-        let text = match &self.costs {
-            Some(path) => {
-                std::fs::read_to_string(path).with_context(|| path.display().to_string())?
-            }
-            None => {
-                note!("measuring costs");
-                let mut command = std::process::Command::new(binary);
-                // All nodes share this machine's disk.
-                command.args(["bench", "costs", "--stores", "3"]);
-                let output = command.output().context("understudy bench costs")?;
-                let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-                note!("{}", stderr.trim_end());
-                anyhow::ensure!(output.status.success(), "understudy bench costs failed");
-                String::from_utf8(output.stdout)?
-            }
-        };
-        let scenarios = Scenario::read("costs", &format!("{text}\n[site.a]\n"))?;
-        Ok(scenarios[0].costs)
-    }
-
-    async fn until_interrupted(
-        self,
-        binary: &Path,
-        costs: Costs,
-        dir: &Path,
-        device: HarnessDevice,
-    ) -> anyhow::Result<u8> {
-        tokio::select! {
-            code = self.compare(binary, costs, dir, device) => code,
-            _ = tokio::signal::ctrl_c() => bail!("interrupted; all processes end"),
-        }
-    }
-
     async fn compare(
         &self,
         binary: &Path,
-        mut costs: Costs,
+        costs: Option<Costs>,
         dir: &Path,
         device: HarnessDevice,
+        processors: Processors,
     ) -> anyhow::Result<u8> {
-        let cluster = Cluster::start(binary, dir, device).await?;
-        for mode in [Mode::Lazy, Mode::InSync] {
-            cluster.create(mode.name(), mode, ["a", "b", "c"]).await?;
-        }
-        // First measure the CPU time of a load on this machine, including the network, without delay.
-        let lazy = Mode::Lazy.name();
-        let clients = Clients::connect(&cluster, lazy, self.clients).await?;
-        let baseline = clients.run(Pace::Closed, self.length(), 0).await?;
-        say!(
-            "a transaction takes {:.0} us of the servers' processor time, {:.0} us of the harness's clients and {:.0} us of its network; \
-             message_us and client_us are calibrated to that",
-            baseline.server_us,
-            baseline.client_us,
-            baseline.network_us
-        );
-        let conditions = Conditions::closed(lazy, 0, self.clients, costs);
-        costs = calibrated(&conditions, &baseline)?;
+        let mut cluster = Cluster::start(binary, dir, device, processors).await?;
+        let costs = match costs {
+            Some(costs) => costs,
+            None => measure_costs(&mut cluster, dir).await?,
+        };
         say!("costs: {}", costs.summary());
         say!("{}", compare::HEADING);
-        let mut rows: Vec<Row> = Vec::new();
-        for delay_ms in &self.delays {
-            let delay_rule = cluster.add_delay(Duration::from_millis(*delay_ms));
-            for mode in [Mode::Lazy, Mode::InSync] {
-                let new = self
-                    .measure_setting(&cluster, mode, *delay_ms, costs)
-                    .await?;
-                rows.extend(new);
-            }
-            cluster.remove_delay(delay_rule);
-        }
-        let mut misses: Vec<String> = rows.iter().flat_map(Row::misses).collect();
+        let load = |traffic, in_sync, reads| Load {
+            traffic,
+            in_sync,
+            reads,
+            clients: self.clients,
+            ..Load::default()
+        };
+        let direct = [false, true].map(|in_sync| load(Traffic::Direct, in_sync, 0.5));
+        let rows = self
+            .measure_all(&mut cluster, &direct, &self.delays, &self.loads, costs)
+            .await?;
+        // These run with the first two delays, at the peak and at the middle load.
+        let others = [
+            load(Traffic::Forwarded, true, 0.5),
+            load(Traffic::Transfers, true, 0.0),
+        ];
+        let (delays, middle) = (
+            &self.delays[..self.delays.len().min(2)],
+            [self.loads[self.loads.len() / 2]],
+        );
+        let other_rows = self
+            .measure_all(&mut cluster, &others, delays, &middle, costs)
+            .await?;
+        say!("gRPC: {}", compare::counts(&rows));
+        say!("HTTP and transfers: {}", compare::counts(&other_rows));
+        let mut misses: Vec<String> = rows
+            .iter()
+            .chain(&other_rows)
+            .flat_map(Row::misses)
+            .collect();
         misses.extend(compare::wrong_choices(&rows));
         if self.advise {
-            misses.extend(advice::check(&cluster, binary, self.length()).await?);
+            misses.extend(advice::check(&mut cluster, binary, self.length()).await?);
         }
         cluster.end().await;
         match misses.is_empty() {
@@ -172,59 +158,75 @@ impl Fidelity {
         Ok(u8::from(!misses.is_empty()))
     }
 
-    /// Measures the peak and the partial loads for one mode and delay.
-    async fn measure_setting(
+    /// Measures each load with each delay: first its peak, and then these percentages of the peak.
+    async fn measure_all(
         &self,
-        cluster: &Cluster,
-        mode: Mode,
-        delay_ms: u64,
+        cluster: &mut Cluster,
+        loads: &[Load],
+        delays: &[u64],
+        percents: &[u64],
         costs: Costs,
     ) -> anyhow::Result<Vec<Row>> {
-        let clients = Clients::connect(cluster, mode.name(), self.clients).await?;
-        let peak = Conditions::closed(mode.name(), delay_ms, self.clients, costs);
-        let mut rows = vec![self.measure(&clients, peak.clone()).await?];
-        let per_second = rows[0].per_second();
-        for load in &self.loads {
-            let conditions = Conditions {
-                load: format!("{load} %"),
-                per_second: Some(per_second * *load as f64 / 100.0),
-                ..peak.clone()
-            };
-            rows.push(self.measure(&clients, conditions).await?);
+        let mut rows = Vec::new();
+        for load in loads {
+            for delay_ms in delays {
+                cluster.set_delay(*delay_ms);
+                let peak = self.measure(cluster, *load, None, costs).await?;
+                let peak_rate = peak.median(|sample| sample.per_second);
+                rows.push(peak);
+                for percent in percents {
+                    let per_second = Some(peak_rate * *percent as f64 / 100.0);
+                    let load = Load {
+                        per_second,
+                        ..*load
+                    };
+                    rows.push(self.measure(cluster, load, Some(*percent), costs).await?);
+                }
+            }
         }
         Ok(rows)
     }
 
-    async fn measure(&self, clients: &Clients, conditions: Conditions) -> anyhow::Result<Row> {
-        let pace = conditions.per_second.map_or(Pace::Closed, Pace::Open);
+    async fn measure(
+        &self,
+        cluster: &mut Cluster,
+        load: Load,
+        percent: Option<u64>,
+        costs: Costs,
+    ) -> anyhow::Result<Row> {
         let mut measured = Vec::new();
-        for repeat in 0..self.times {
-            measured.push(
-                clients
-                    .run(pace, self.length(), u64::from(repeat) + 1)
-                    .await?,
-            );
+        for repeat in 1..=u64::from(self.times) {
+            measured.push(cluster.testbed.measure(load, self.length(), repeat).await?);
         }
-        let forecasting = conditions.clone();
-        let forecast = tokio::task::spawn_blocking(move || forecasting.forecast()).await??;
+        let transactions = ((SIMULATED_S * measured[0].per_second) as u32).max(TRANSACTIONS_MIN);
+        let scenario = load.scenario(&cluster.testbed.setup, &costs, transactions)?;
         let row = Row {
-            conditions,
+            load,
+            delay_ms: cluster.delay_ms(),
+            percent,
             measured,
-            forecast,
+            forecast: tokio::task::spawn_blocking(move || scenario.forecast()).await?,
         };
-        say!("{row}");
-        for sample in &row.measured {
-            note!(
-                "processor time of a transaction: servers {:.0} us, clients {:.0} us, network {:.0} us",
-                sample.server_us,
-                sample.client_us,
-                sample.network_us
-            );
-        }
+        say!("{}", row.to_string().trim_end());
         Ok(row)
     }
 
     fn length(&self) -> Duration {
         Duration::from_secs(self.seconds)
     }
+}
+
+fn read_costs(path: &Path) -> anyhow::Result<Costs> {
+    let name = path.display().to_string();
+    let text = std::fs::read_to_string(path).with_context(|| name.clone())?;
+    Ok(Scenario::read(&name, &format!("{text}\n[site.a]\n"))?[0].costs)
+}
+
+/// Does what `understudy bench costs` does, on this cluster and with this program's clients.
+async fn measure_costs(cluster: &mut Cluster, dir: &Path) -> anyhow::Result<Costs> {
+    note!("measuring the disk");
+    let disk = tokio::task::block_in_place(|| disk::measure(Some(dir), 1))?;
+    cluster.set_delay(CALIBRATION_DELAY_MS);
+    let (costs, _) = calibrate(&mut cluster.testbed, disk, CALIBRATION_LENGTH, false).await?;
+    Ok(costs)
 }

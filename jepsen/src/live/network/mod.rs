@@ -9,6 +9,7 @@ use crate::rng::SeededRng;
 use anyhow::Context;
 use redirects::Redirects;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::Pid;
 use std::collections::{BinaryHeap, HashMap};
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -89,6 +90,8 @@ struct Shared {
 pub struct Network {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
+    /// The kernel's id of the thread.
+    pub(crate) thread_id: Pid,
 }
 
 impl Network {
@@ -105,14 +108,20 @@ impl Network {
             held_bytes: 0,
             order: 0,
         };
+        let (sender, receiver) = std::sync::mpsc::channel();
         let work = move || {
+            let _ = sender.send(rustix::thread::gettid());
             if let Err(error) = forwarder.run() {
                 *lock(&forwarder.shared.error) = Some(format!("{error:#}"));
             }
         };
         let thread = std::thread::Builder::new().name(THREAD.to_string());
         let thread = Some(thread.spawn(work)?);
-        Ok(Network { shared, thread })
+        Ok(Network {
+            shared,
+            thread,
+            thread_id: receiver.recv()?,
+        })
     }
 
     /// Applies the rule to these links, and returns its id for `remove`.

@@ -66,8 +66,8 @@ pub enum Kind {
     Backup(BackupArgs),
     /// What syncs, messages and records take here, as the table `[costs]` of a scenario for `understudy forecast`
     ///
-    /// Seven loads are measured. The costs are chosen so that forecasts of these loads use as much processor time as was measured. How
-    /// long a thread takes to wake up comes from a client that reads alone.
+    /// Up to 14 loads are measured, with the servers on one processor and the clients on another. The costs are chosen so that forecasts
+    /// of these loads use as much processor time as was measured. How long a thread takes to wake up comes from a client that reads alone.
     Costs(CostsArgs),
     /// Measure the CPU time of a put with an idempotency key or a time to live, beside a plain put
     ///

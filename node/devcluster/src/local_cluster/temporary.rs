@@ -37,8 +37,18 @@ pub struct TemporaryCluster {
 impl TemporaryCluster {
     /// Starts every process, and waits until each one is ready.
     pub async fn start(options: &ClusterOptions) -> anyhow::Result<TemporaryCluster> {
+        TemporaryCluster::start_at_sites(options, &[""]).await
+    }
+
+    /// Like [`TemporaryCluster::start`], with an equal share of the nodes at each site.
+    pub async fn start_at_sites(
+        options: &ClusterOptions,
+        sites: &[&str],
+    ) -> anyhow::Result<TemporaryCluster> {
         let (dir, temporary) = create_run_dir(options)?;
         let mut shape = Shape::new(options.managers, options.nodes, &dir);
+        let nodes = options.nodes / sites.len() as u16;
+        shape.sites = sites.iter().map(|it| (it.to_string(), nodes)).collect();
         shape.port_base = options.port_base;
         shape.agent = options.agent;
         let mut processes = LocalCluster::start(&shape)?;

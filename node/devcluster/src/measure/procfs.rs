@@ -38,6 +38,25 @@ pub fn cpu_time_of_threads(
     Ok(Duration::from_millis(total * TICK_MS))
 }
 
+/// Returns the time for which a processor has had nothing to run.
+pub fn idle_time(processor: usize) -> anyhow::Result<Duration> {
+    let stat = std::fs::read_to_string("/proc/stat").context("cannot read /proc/stat")?;
+    let ticks = idle_ticks(&stat, processor).context("cannot parse /proc/stat")?;
+    Ok(Duration::from_millis(ticks * TICK_MS))
+}
+
+/// Sums the fields `idle` and `iowait`.
+fn idle_ticks(stat: &str, processor: usize) -> Option<u64> {
+    let name = format!("cpu{processor} ");
+    let fields = stat.lines().find_map(|line| line.strip_prefix(&name))?;
+    fields
+        .split_whitespace()
+        .skip(3)
+        .take(2)
+        .map(|it| it.parse::<u64>().ok())
+        .sum()
+}
+
 /// Returns the resident set size.
 pub fn rss(pid: u32) -> anyhow::Result<u64> {
     Ok(sum(&[pid], "status", |text| field(text, "VmRSS:"))? * 1_024)
@@ -100,6 +119,12 @@ mod tests {
         assert_eq!((ticks(stat, 2), ticks(stat, 4)), (Some(300), Some(325)));
         assert_eq!(name(stat), Some("a b) c"));
         assert_eq!(ticks("7 (short) S 1 7 7 0 -1 4194560 1 2 3 4 250", 2), None);
+    }
+
+    #[test]
+    fn the_idle_time_is_that_of_one_processor() {
+        let stat = "cpu  9 9 9 9 9 9\ncpu10 1 1 1 1 1 1\ncpu1 1 2 3 40 5 6\n";
+        assert_eq!((idle_ticks(stat, 1), idle_ticks(stat, 2)), (Some(45), None));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use super::objects::Objects;
 use super::pending::Pending;
 use super::sizes::{size_of, volume_of};
 use super::urgency::{Urgency, has_record};
+use crate::costs::Unit;
 use crate::defaults::{self, LOG_AGE_HOURS, TICK_MS};
 use crate::scenario::{Arrivals, ReadsAt, Scenario, Updates};
 use crate::transaction::Transaction;
@@ -243,6 +244,9 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
         ctx: &mut StepContext<'_, Self::Message>,
     ) {
         if let Some(message) = self.relay_or_accept(shard, message, ctx) {
+            if matches!(message, Message::Transaction(_)) {
+                ctx.charge(Unit::Commit, 1.0);
+            }
             let from = node_of(from);
             self.step(shard, Input::Message { from, message }, ctx);
         }
@@ -322,6 +326,7 @@ impl<const IN_SYNC: bool> Algorithm for Product<IN_SYNC> {
 
 impl<const IN_SYNC: bool> Product<IN_SYNC> {
     fn write(&mut self, transaction: Rc<Transaction>, ctx: &mut StepContext<'_, (Shard, Message)>) {
+        ctx.decide(&transaction);
         let id = RequestId {
             client: ClientId(transaction.client as u128 + 1),
             sequence: Sequence(transaction.sequence),

@@ -9,10 +9,6 @@ use understudy_protocol::store::{Batch, StoreChange};
 /// The size of a message without objects, and the overhead of each component.
 const SMALL_BYTES: usize = 60;
 
-/// An `in_sync` replica handles each update twice: it logs the record, and decodes and applies it after the commit. By
-/// the instruction counts in docs/internals/benchmarks.md, that nearly doubles the cost of an update's three rows.
-const APPLY_ROWS: u64 = 3;
-
 pub fn size_of(message: &Message) -> u64 {
     let contents: usize = match message {
         Message::Records(records) => records.records.iter().map(SentRecord::size).sum(),
@@ -42,13 +38,11 @@ pub fn volume_of(batch: &Batch, in_sync: bool) -> Volume {
         match change {
             StoreChange::AppendRecord { record, .. } => {
                 volume.updates += 1;
-                volume.rows += 1;
+                // An `in_sync` replica reads the record again after the commit, to apply it.
+                volume.rows += 1 + u64::from(in_sync);
                 volume.bytes += record.bytes.len() as u64;
             }
-            StoreChange::PutDedup { entry: Some(_), .. } if in_sync => {
-                volume.rows += 1 + APPLY_ROWS
-            }
-            StoreChange::PutObject { .. } | StoreChange::PutDedup { .. } => volume.rows += 1,
+            StoreChange::PutObject { .. } => volume.rows += Volume::ROWS_PER_OBJECT,
             _ => {}
         }
     }

@@ -1,7 +1,7 @@
 //! The forecast of one scenario, as it is printed and serialized.
 
 use super::{MissedBound, PerSecond, Resource};
-use crate::costs::Costs;
+use crate::costs::{Costs, PerUnit};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -38,6 +38,9 @@ pub struct Forecast {
     pub resources: Vec<Resource>,
     /// CPU time per transaction by component, summed over all servers.
     pub cpu_us: BTreeMap<&'static str, f64>,
+    /// How often a transaction causes each cost of [`Costs::of_units`].
+    #[serde(skip)]
+    pub work: PerUnit,
     pub traffic: TrafficRates,
     /// The highest number of packets between servers in one second.
     pub packets_per_s_most: f64,

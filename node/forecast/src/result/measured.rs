@@ -1,6 +1,7 @@
 //! The raw measurements of one run.
 
 use super::{Overload, Series, Times};
+use crate::costs::PerUnit;
 use serde::Serialize;
 
 /// A category of CPU time.
@@ -17,7 +18,7 @@ pub enum Component {
     Store,
     /// Writing updates that came from another server.
     Replication,
-    /// The load generator, if it shares the servers' machine.
+    /// The load generator, if the clients share a machine.
     Clients,
 }
 
@@ -115,6 +116,7 @@ pub struct Measured {
     pub with_clients: Traffic,
     /// By [`Component`], in seconds.
     pub cpu: [f64; Component::COUNT],
+    pub work: PerUnit,
     /// The busiest machine, thread, disk and network link.
     pub resources: Vec<Resource>,
     pub verdict: Verdict,

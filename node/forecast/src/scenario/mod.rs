@@ -10,7 +10,7 @@ mod read;
 mod replication;
 mod section;
 
-pub use crate::costs::Costs;
+pub use crate::costs::{Costs, PerUnit};
 pub use crate::result::Choice;
 pub use algorithms::{ALGORITHMS, Entry, Kind};
 pub use error::{ScenarioError, ScenarioErrors};
@@ -87,6 +87,8 @@ pub enum MachineSharing {
     None,
     /// The servers of a site.
     Site,
+    /// All servers. The clients share a second machine.
+    Servers,
     /// All servers and the load generator.
     All,
 }

@@ -28,6 +28,7 @@ const SECONDS_MAX: f64 = 1e6;
 const SHARES: &Choices<MachineSharing> = &[
     ("none", MachineSharing::None),
     ("site", MachineSharing::Site),
+    ("servers", MachineSharing::Servers),
     ("all", MachineSharing::All),
 ];
 const ARRIVALS: &Choices<Arrivals> = &[
@@ -219,20 +220,24 @@ fn server(table: Section<'_, '_>) -> ServerSpec {
     server
 }
 
-/// docs/operate/forecast.md says how the defaults were derived, and `tests/benchmarks.rs` checks them against the measurements.
+/// The defaults are the output of `understudy bench costs`. `tests/benchmarks.rs` checks them against other measurements.
 fn costs(table: Section<'_, '_>) -> Costs {
     let us = 0.0..=1_000_000.0;
     let ms = 0.0..=60_000.0;
     let costs = Costs {
-        turn_us: table.number("turn_us", us.clone(), 30.0),
-        wake_us: table.number("wake_us", us.clone(), 0.0),
-        message_us: table.number("message_us", us.clone(), 5.5),
-        operation_us: table.number("operation_us", us.clone(), 1.5),
-        record_us: table.number("record_us", us.clone(), 15.0),
-        byte_ns: table.number("byte_ns", us.clone(), 2.0),
-        client_us: table.number("client_us", us, 18.0),
-        sync_ms: table.number("sync_ms", ms.clone(), 0.15),
-        disk_mbyte: table.number("disk_mbyte", 0.001..=1_000_000.0, 230.0),
+        turn_us: table.number("turn_us", us.clone(), 15.5),
+        wake_us: table.number("wake_us", us.clone(), 1.0),
+        message_us: table.number("message_us", us.clone(), 6.5),
+        http_us: table.number("http_us", us.clone(), 4.0),
+        item_us: table.number("item_us", us.clone(), 2.0),
+        operation_us: table.number("operation_us", us.clone(), 0.2),
+        record_us: table.number("record_us", us.clone(), 4.0),
+        commit_us: table.number("commit_us", us.clone(), 11.0),
+        byte_ns: table.number("byte_ns", us.clone(), 1.4),
+        client_us: table.number("client_us", us.clone(), 11.0),
+        sync_ms: table.number("sync_ms", ms.clone(), 0.11),
+        sync_cpu_us: table.number("sync_cpu_us", us, 52.0),
+        disk_mbyte: table.number("disk_mbyte", 0.001..=1_000_000.0, 2000.0),
         read_ms: table.number("read_ms", ms.clone(), 0.07),
         write_ms: table.number("write_ms", ms, 0.0),
     };

@@ -3,7 +3,8 @@
 use super::cache::Cache;
 use super::placement::Placement;
 use super::propagation::Propagation;
-use super::{ms, us};
+use super::{SWITCH_TURNS, ms, us};
+use crate::costs::{PerUnit, Unit};
 use crate::defaults::{ROUND_KIB_MIN, SYNC_TARGET_MS};
 use crate::scenario::{Costs, Protocol, Scenario};
 use crate::transaction::Transaction;
@@ -30,20 +31,18 @@ pub struct Environment {
     pub conflicts: u64,
 }
 
-/// The costs in nanoseconds.
-#[derive(Clone, Copy, Debug)]
+/// The costs in nanoseconds, and the servers' work so far.
+#[derive(Debug)]
 pub struct CostTable {
-    /// The CPU time of one iteration of a thread's loop.
-    turn: u64,
+    of_units: PerUnit,
+    pub work: PerUnit,
     pub wake: u64,
-    pub message: u64,
-    pub operation: u64,
-    pub record: u64,
     pub client: u64,
+    /// The duration of a small sync on an idle machine, and the part of it in which the writer waits for the disk.
+    pub whole_sync: u64,
     pub sync: u64,
     pub read: u64,
     pub write: u64,
-    byte: f64,
     disk_byte: f64,
 }
 
@@ -81,32 +80,34 @@ impl Environment {
 impl CostTable {
     fn new(costs: &Costs) -> CostTable {
         CostTable {
-            turn: us(costs.turn_us),
+            of_units: costs.of_units().map(|us| us * 1e3),
+            work: PerUnit::default(),
             wake: us(costs.wake_us),
-            message: us(costs.message_us),
-            operation: us(costs.operation_us),
-            record: us(costs.record_us),
             client: us(costs.client_us),
-            sync: ms(costs.sync_ms),
+            whole_sync: ms(costs.sync_ms),
+            // The writer wakes up twice within a sync.
+            sync: ms(costs.sync_ms).saturating_sub(us(
+                costs.sync_cpu_us + 2.0 * (SWITCH_TURNS * costs.turn_us + costs.wake_us)
+            )),
             read: ms(costs.read_ms),
             write: ms(costs.write_ms),
-            byte: costs.byte_ns,
             disk_byte: 1_000.0 / costs.disk_mbyte,
         }
     }
 
-    /// Returns the CPU time for waking a thread. The cost is halved on a busy core, because a loaded node switches
-    /// threads half as often for the same messages.
-    pub fn of_wakeup(&self, core_was_idle: bool) -> u64 {
-        match core_was_idle {
-            true => self.turn,
-            false => self.turn / 2,
-        }
+    /// Counts work of a server, and returns its CPU time.
+    pub(crate) fn charge(&mut self, unit: Unit, count: f64) -> u64 {
+        self.work[unit as usize] += count;
+        self.of(unit, count)
     }
 
-    /// Returns the CPU time for handling `bytes` once.
-    pub fn of_bytes(&self, bytes: u64) -> u64 {
-        (bytes as f64 * self.byte) as u64
+    pub(crate) fn of(&self, unit: Unit, count: f64) -> u64 {
+        (count * self.of_units[unit as usize]) as u64
+    }
+
+    /// Like `charge`, for handling `bytes` once.
+    pub fn charge_bytes(&mut self, bytes: u64) -> u64 {
+        self.charge(Unit::Kilobyte, bytes as f64 / 1e3)
     }
 
     /// Returns the largest size of a round.
@@ -114,11 +115,6 @@ impl CostTable {
         let time = (SYNC_TARGET_MS * 1_000_000).saturating_sub(self.sync);
         let bytes = (time as f64 / self.disk_byte) as u64;
         bytes.clamp(ROUND_KIB_MIN * 1_024, COMMIT_ROUND_BYTES_MAX as u64)
-    }
-
-    /// Returns the disk time for one sync of `bytes`.
-    pub fn of_sync(&self, bytes: u64) -> u64 {
-        self.sync + self.of_writing(bytes)
     }
 
     /// Returns the time for which `bytes` occupy the disk's bandwidth.

@@ -1,14 +1,14 @@
-//! Models CPU cores and the scheduling of threads on them.
+//! Models the threads of each machine, and the work that waits for them.
 //!
-//! A server has data threads and a disk writer. A data thread decodes and encodes the messages of its connections one by
-//! one, and between those it handles its whole mailbox in one step. Clients that share the machine have one worker per
-//! core. A runnable thread takes an idle core, which needs some time to wake. If no core is idle, the thread queues on
-//! one core and, as under Linux, stays there even if another core is free earlier. Newly woken data threads and writers
-//! run before the other threads of that core. Once per time slice, one of those other threads may move to an idle core.
+//! A server has data threads, a disk writer and a background thread. A data thread decodes and encodes the messages of its
+//! connections one by one, and between those it handles its whole mailbox in one step. Clients that share a machine have one
+//! worker per core.
 
 use super::Input;
 use super::backlog::{Backlog, Trend};
-use super::disk::{Disk, Writes};
+use super::cores::{CoreSlot, Cores};
+use super::disk::{Disk, Stage, Writes};
+use super::rounds::Round;
 use super::step_context::StepOutput;
 use super::transport::{Frame, Job};
 use crate::defaults::{EVENT_INTERVAL, data_threads};
@@ -16,13 +16,11 @@ use crate::ids::{Server, Shard};
 use crate::scenario::{MachineSharing, Scenario};
 use std::collections::VecDeque;
 
-/// The time slice: how long a thread may keep a core while other threads wait for it.
-const SLICE: u64 = 3_000_000;
-
 #[derive(Debug)]
 pub(super) struct Machines<M> {
     pub threads: Vec<Thread<M>>,
     pub disks: Vec<Disk>,
+    pub rounds: Vec<Round>,
     machines: Vec<Machine>,
     /// The number of data threads per server.
     threads_each: usize,
@@ -31,6 +29,9 @@ pub(super) struct Machines<M> {
     clients: Option<Workers<M>>,
     /// Work that has been given a core and has not started yet.
     ready: VecDeque<(Work, CoreSlot)>,
+    /// The scheduler's credit for each sleeping data thread, and then for each writer.
+    lags: Vec<i64>,
+    pub now: u64,
 }
 
 #[derive(Debug)]
@@ -49,11 +50,15 @@ pub(super) struct Thread<M> {
     handled: u32,
     /// Writes that wait until the thread has handled the messages that are ready.
     pub unflushed: Option<Writes>,
-    /// True if the thread has run a step since it got its core.
+    /// True if the thread has run a step since it woke up.
     pub has_stepped: bool,
-    state: State,
-    /// The core on which the thread runs.
-    slot: CoreSlot,
+    /// True from the arrival of a write, or of a message that may cause one, until the end of its iteration.
+    pub has_writes: bool,
+    pub phase: Phase,
+    /// True if the thread runs or waits for a core.
+    is_awake: bool,
+    /// The core on which the thread has run since it woke up.
+    slot: Option<CoreSlot>,
     /// The process's restart count. The output of an earlier process is discarded.
     pub restarts: u32,
     busy: u64,
@@ -61,13 +66,16 @@ pub(super) struct Thread<M> {
     busy_until: u64,
 }
 
+/// A data thread's place in its iteration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
-    Asleep,
-    /// The thread runs or waits for a core.
-    Awake,
-    /// The thread waits for the disk's round, and nothing else wakes it.
-    Syncing,
+pub(super) enum Phase {
+    Serving,
+    /// The thread reads its connections and steps once more, so that more writes share the sync.
+    Gathering,
+    /// The thread sends the round's messages, and then offers its core to other threads.
+    Sending,
+    /// The thread reads its connections before it ends the round.
+    Closing,
 }
 
 /// What a data thread does next.
@@ -76,11 +84,13 @@ pub(super) enum Task<M> {
     Message(Job<M>),
     Step,
     Flush,
+    CloseRound,
 }
 
-/// The clients' threads, one per core of the first machine.
+/// The clients' threads, one per core of their machine.
 #[derive(Debug)]
 struct Workers<M> {
+    machine: usize,
     waiting: VecDeque<Job<M>>,
     /// The number of workers that run or wait for a core.
     awake: u64,
@@ -95,51 +105,28 @@ pub(super) enum Work {
     Thread(usize),
     /// A worker of the clients.
     Clients,
-    /// A server's disk writer before and after a sync. `start` detects a restart in between.
-    Round {
+    /// A server's disk writer. `start` detects a restart during the round.
+    Writer {
         server: Server,
         start: u32,
+        stage: Stage,
     },
-    Written {
-        server: Server,
-        start: u32,
-    },
-}
-
-/// A thread's occupancy of a core.
-#[derive(Clone, Copy, Default, Debug)]
-pub(super) struct CoreSlot {
-    core: usize,
-    since: u64,
-    /// True if the core was idle before.
-    pub was_idle: bool,
+    /// The thread that moves a server's writes from the journal into the store's files.
+    Background(Server),
 }
 
 #[derive(Debug)]
 struct Machine {
-    cores: Vec<Core>,
-    /// The round-robin index of the core on which the next thread queues if none is idle.
-    next: usize,
-    /// The earliest time at which another thread may move to an idle core.
-    balance_at: u64,
+    cores: Cores,
     busy: u64,
     /// The time at which the disk, whose bandwidth all servers of the machine share, has written everything.
     disk_free_at: u64,
 }
 
-/// A core with its run queues. Only [`Machines::balance`] moves a queued thread to another core.
-#[derive(Default, Debug)]
-struct Core {
-    has_work: bool,
-    /// Newly woken threads, which run before the workers and preempted threads in `waiting`.
-    woken: VecDeque<Work>,
-    waiting: VecDeque<Work>,
-}
-
 impl<M> Thread<M> {
     fn has_work(&self) -> bool {
         let queued = self.mailbox.len() + self.requests.len() + self.jobs.len();
-        queued > 0 || self.unflushed.is_some()
+        queued > 0 || self.phase != Phase::Serving
     }
 }
 
@@ -151,7 +138,7 @@ impl<M> Machines<M> {
         let machine_of = |server: usize| match sharing {
             MachineSharing::None => server,
             MachineSharing::Site => sites[server],
-            MachineSharing::All => 0,
+            MachineSharing::Servers | MachineSharing::All => 0,
         };
         let thread = |server: usize| Thread {
             server: Server(server),
@@ -164,22 +151,28 @@ impl<M> Machines<M> {
             handled: 0,
             unflushed: None,
             has_stepped: false,
-            state: State::Asleep,
-            slot: CoreSlot::default(),
+            has_writes: false,
+            phase: Phase::Serving,
+            is_awake: false,
+            slot: None,
             restarts: 0,
             busy_until: 0,
             busy: 0,
         };
         let threads = (0..sites.len()).flat_map(|server| (0..threads_each).map(move |_| server));
-        let machine = |_| Machine {
-            cores: (0..cores).map(|_| Core::default()).collect(),
-            next: 0,
-            balance_at: 0,
+        let machine = |number| Machine {
+            cores: Cores::new(number, cores),
             disk_free_at: 0,
             busy: 0,
         };
-        let count = 1 + (0..sites.len()).map(machine_of).max().unwrap_or_default();
-        let workers = || Workers {
+        let of_clients = match sharing {
+            MachineSharing::None | MachineSharing::Site => None,
+            MachineSharing::Servers => Some(1),
+            MachineSharing::All => Some(0),
+        };
+        let last = (0..sites.len()).map(machine_of).chain(of_clients).max();
+        let workers = |machine| Workers {
+            machine,
             waiting: VecDeque::new(),
             awake: 0,
             is_waking: false,
@@ -187,11 +180,14 @@ impl<M> Machines<M> {
         Machines {
             threads: threads.map(thread).collect(),
             disks: sites.iter().map(|_| Disk::default()).collect(),
-            machines: (0..count).map(machine).collect(),
+            rounds: sites.iter().map(|_| Round::default()).collect(),
+            machines: (0..=last.unwrap_or_default()).map(machine).collect(),
             threads_each,
             cores,
-            clients: (sharing == MachineSharing::All).then(workers),
+            clients: of_clients.map(workers),
             ready: VecDeque::new(),
+            lags: vec![0; sites.len() * (threads_each + 1)],
+            now: 0,
         }
     }
 
@@ -218,8 +214,20 @@ impl<M> Machines<M> {
 
     /// Adds an input to a thread's mailbox and wakes the thread.
     pub fn deliver(&mut self, number: usize, input: Input<M>) {
-        self.threads[number].mailbox.push(input);
-        self.wake(number, State::Asleep);
+        let thread = &mut self.threads[number];
+        thread.has_writes |= match &input {
+            Input::Request(transaction) => transaction.is_update(),
+            Input::Messages { .. } | Input::Durable(_) => true,
+            Input::Assignment(_) | Input::Tick => false,
+        };
+        thread.mailbox.push(input);
+        self.wake(number);
+    }
+
+    /// Returns whether any thread of the server may be about to write.
+    pub fn has_writes(&self, server: Server) -> bool {
+        let threads = &self.threads[self.threads_of(server)];
+        threads.iter().any(|thread| thread.has_writes)
     }
 
     /// Queues a message for a thread and wakes the thread.
@@ -231,14 +239,12 @@ impl<M> Machines<M> {
             Job::Receive(Frame::Request(..)) => thread.requests.push_back(job),
             _ => thread.jobs.push_back(job),
         }
-        self.wake(number, State::Asleep);
+        self.wake(number);
     }
 
-    /// Wakes the thread if it is in the state `from`.
-    fn wake(&mut self, number: usize, from: State) {
+    fn wake(&mut self, number: usize) {
         let thread = &mut self.threads[number];
-        if thread.state == from {
-            thread.state = State::Awake;
+        if !std::mem::replace(&mut thread.is_awake, true) {
             let machine = thread.machine;
             self.queue(machine, Work::Thread(number));
         }
@@ -246,7 +252,7 @@ impl<M> Machines<M> {
 
     // ---- the clients' workers
 
-    /// Returns whether the clients run on the servers' machine.
+    /// Returns whether the clients share a machine, and so wait for its cores.
     pub fn has_clients(&self) -> bool {
         self.clients.is_some()
     }
@@ -266,7 +272,8 @@ impl<M> Machines<M> {
         if !workers.is_waking && workers.awake < cores && !workers.waiting.is_empty() {
             workers.is_waking = true;
             workers.awake += 1;
-            self.queue(0, Work::Clients);
+            let machine = workers.machine;
+            self.queue(machine, Work::Clients);
         }
     }
 
@@ -282,12 +289,12 @@ impl<M> Machines<M> {
     }
 
     /// Returns the worker's next job, or `None` if the queue is empty or the worker must yield its core.
-    pub fn next_job(&mut self, slot: CoreSlot, now: u64) -> Option<Job<M>> {
+    pub fn next_job(&mut self, slot: CoreSlot) -> Option<Job<M>> {
         if self.workers().waiting.is_empty() {
             self.park_worker(slot);
             return None;
         }
-        if self.preempt(0, slot, Work::Clients, now) {
+        if self.preempt(slot, false) {
             return None;
         }
         self.workers().waiting.pop_front()
@@ -295,66 +302,46 @@ impl<M> Machines<M> {
 
     fn park_worker(&mut self, slot: CoreSlot) {
         self.workers().awake -= 1;
-        self.release(0, slot);
+        self.release(Work::Clients, slot);
     }
 
     // ---- cores
 
-    /// Moves a thread that waits for `core` to an idle core, like Linux's periodic load balancing. Otherwise two threads
-    /// that never sleep would share one core for ever.
-    fn balance(&mut self, number: usize, core: usize, now: u64) {
-        let machine = &mut self.machines[number];
-        if now >= machine.balance_at
-            && machine.cores.iter().any(|core| !core.has_work)
-            && let Some(work) = machine.cores[core].waiting.pop_front()
-        {
-            machine.balance_at = now + SLICE;
-            self.queue(number, work);
-        }
+    /// Takes the core from the running work if another thread's turn has come. Returns whether it did.
+    pub fn preempt(&mut self, slot: CoreSlot, yields: bool) -> bool {
+        let cores = &mut self.machines[slot.machine].cores;
+        self.ready.extend(cores.balance(slot, self.now));
+        let next = cores.preempt(slot, yields, self.now);
+        self.ready.extend(next);
+        next.is_some()
     }
 
-    /// Takes the core from the running `work` if another thread's turn has come. Returns whether it did.
-    fn preempt(&mut self, machine: usize, slot: CoreSlot, work: Work, now: u64) -> bool {
-        self.balance(machine, slot.core, now);
-        let core = &mut self.machines[machine].cores[slot.core];
-        if now - slot.since >= SLICE && !core.waiting.is_empty() {
-            core.waiting.push_back(work);
-        } else if !core.woken.is_empty() {
-            core.waiting.push_front(work);
-        } else {
-            return false;
-        }
-        self.release(machine, slot);
-        true
-    }
-
-    /// Gives the work an idle core, or queues it on a busy one.
     fn queue(&mut self, machine: usize, work: Work) {
-        let machine = &mut self.machines[machine];
-        let free = machine.cores.iter().position(|core| !core.has_work);
-        if let Some(core) = free {
-            machine.cores[core].has_work = true;
-            let slot = CoreSlot {
-                core,
-                since: 0,
-                was_idle: true,
-            };
-            self.ready.push_back((work, slot));
-            return;
+        let lag = self.lag_of(work).map_or(0, std::mem::take);
+        let cores = &mut self.machines[machine].cores;
+        self.ready.extend(cores.wake(work, lag, self.now));
+    }
+
+    /// Lets running work sleep.
+    pub fn release(&mut self, work: Work, slot: CoreSlot) {
+        let (lag, next) = self.machines[slot.machine].cores.sleep(slot, self.now);
+        self.ready.extend(next);
+        if let Some(saved) = self.lag_of(work) {
+            *saved = lag;
         }
-        machine.next = (machine.next + 1) % machine.cores.len();
-        let core = &mut machine.cores[machine.next];
+    }
+
+    fn lag_of(&mut self, work: Work) -> Option<&mut i64> {
         match work {
-            Work::Clients => core.waiting.push_back(work),
-            _ => core.woken.push_back(work),
+            Work::Thread(number) => Some(&mut self.lags[number]),
+            Work::Writer { server, .. } => Some(&mut self.lags[self.threads.len() + server.0]),
+            Work::Clients | Work::Background(_) => None,
         }
     }
 
     /// Returns work that has been given a core. The caller must release the core afterwards.
-    pub fn take_ready(&mut self, now: u64) -> Option<(Work, CoreSlot)> {
-        let (work, slot) = self.ready.pop_front()?;
-        let slot = CoreSlot { since: now, ..slot };
-        Some((work, slot))
+    pub fn take_ready(&mut self) -> Option<(Work, CoreSlot)> {
+        self.ready.pop_front()
     }
 
     pub fn charge_thread(&mut self, thread: usize, cpu: u64, duration: u64, now: u64) {
@@ -364,9 +351,12 @@ impl<M> Machines<M> {
         self.machines[thread.machine].busy += cpu;
     }
 
-    /// Charges the CPU time of a server's writer or, for `None`, of the clients.
+    /// Charges the CPU time of a server's other threads or, for `None`, of the clients.
     pub fn charge_machine(&mut self, server: Option<Server>, cpu: u64) {
-        let machine = server.map_or(0, |server| self.machine_of(server));
+        let machine = match server {
+            Some(server) => self.machine_of(server),
+            None => self.workers().machine,
+        };
         self.machines[machine].busy += cpu;
     }
 
@@ -374,46 +364,45 @@ impl<M> Machines<M> {
         self.threads[server.0 * self.threads_each].machine
     }
 
-    /// Hands the core to the next queued work, or marks it idle.
-    fn release(&mut self, machine: usize, slot: CoreSlot) {
-        let core = &mut self.machines[machine].cores[slot.core];
-        let next = core.woken.pop_front();
-        match next.or_else(|| core.waiting.pop_front()) {
-            Some(work) => {
-                let slot = CoreSlot {
-                    was_idle: false,
-                    ..slot
-                };
-                self.ready.push_back((work, slot));
-            }
-            None => core.has_work = false,
-        }
-    }
-
     // ---- data threads and writers
 
-    /// Records the core on which the thread now runs.
-    pub fn start_thread(&mut self, number: usize, slot: CoreSlot) {
+    /// Records the core on which the thread now runs. Returns whether the thread has slept, and not only waited for the core.
+    pub fn start_thread(&mut self, number: usize, slot: CoreSlot) -> bool {
         let thread = &mut self.threads[number];
-        (thread.slot, thread.has_stepped) = (slot, false);
+        let has_slept = thread.slot.replace(slot).is_none();
+        thread.has_stepped &= !has_slept;
+        has_slept
     }
 
     /// Returns whether a running thread keeps its core. If not, it waits for the core again.
-    pub fn keeps_core(&mut self, number: usize, now: u64) -> bool {
+    pub fn keeps_core(&mut self, number: usize) -> bool {
         let thread = &self.threads[number];
-        let (machine, slot) = (thread.machine, thread.slot);
-        !(thread.has_work() && self.preempt(machine, slot, Work::Thread(number), now))
+        !(thread.has_work() && self.preempt(thread.slot.expect("it runs"), false))
     }
 
-    /// Returns the next task of a running thread. If there is none, the thread goes to sleep.
+    /// Returns the next task of a running thread, or `None` if the thread gives up its core.
     pub fn next_task(&mut self, number: usize) -> Option<Task<M>> {
+        let thread = &mut self.threads[number];
+        let slot = thread.slot.expect("it runs");
+        if thread.phase == Phase::Sending {
+            if let Some(job) = thread.jobs.pop_front() {
+                return Some(Task::Message(job));
+            }
+            thread.phase = Phase::Closing;
+            if self.preempt(slot, true) {
+                return None;
+            }
+        }
         let thread = &mut self.threads[number];
         let has_messages = !thread.jobs.is_empty() || !thread.requests.is_empty();
         if !has_messages || thread.handled >= EVENT_INTERVAL {
             thread.handled = 0;
-            if !thread.mailbox.is_empty() {
+            if thread.phase == Phase::Closing {
+                thread.phase = Phase::Serving;
+                return Some(Task::CloseRound);
+            } else if !thread.mailbox.is_empty() {
                 return Some(Task::Step);
-            } else if thread.unflushed.is_some() {
+            } else if thread.phase == Phase::Gathering {
                 return Some(Task::Flush);
             }
         }
@@ -421,26 +410,12 @@ impl<M> Machines<M> {
         let job = job.or_else(|| thread.requests.pop_front());
         match job {
             Some(_) => thread.handled += 1,
-            None => self.park(number, State::Asleep),
+            None => {
+                (thread.is_awake, thread.slot) = (false, None);
+                self.release(Work::Thread(number), slot);
+            }
         }
         job.map(Task::Message)
-    }
-
-    fn park(&mut self, number: usize, state: State) {
-        let thread = &mut self.threads[number];
-        thread.state = state;
-        let (machine, slot) = (thread.machine, thread.slot);
-        self.release(machine, slot);
-    }
-
-    /// Blocks a running thread until [`Machines::on_round_ended`].
-    pub fn wait_for_round(&mut self, number: usize) {
-        self.park(number, State::Syncing);
-    }
-
-    pub fn on_round_ended(&mut self, server: Server) {
-        let threads = self.threads_of(server);
-        threads.for_each(|thread| self.wake(thread, State::Syncing));
     }
 
     pub fn disk_free_at(&mut self, server: Server) -> &mut u64 {
@@ -448,12 +423,9 @@ impl<M> Machines<M> {
         &mut self.machines[machine].disk_free_at
     }
 
-    pub fn wake_writer(&mut self, server: Server, work: Work) {
+    /// Wakes a server's writer or background thread.
+    pub fn wake_helper(&mut self, server: Server, work: Work) {
         self.queue(self.machine_of(server), work);
-    }
-
-    pub fn park_writer(&mut self, server: Server, slot: CoreSlot) {
-        self.release(self.machine_of(server), slot);
     }
 
     /// Discards all work in progress of a crashed server.
@@ -464,9 +436,9 @@ impl<M> Machines<M> {
             thread.mailbox.clear();
             thread.requests.clear();
             thread.jobs.clear();
-            thread.unflushed = None;
+            (thread.unflushed, thread.has_writes) = (None, false);
         }
-        self.on_round_ended(server);
+        self.rounds[server.0] = Round::default();
         self.disks[server.0].on_crash();
     }
 
@@ -497,15 +469,14 @@ impl<M> Machines<M> {
         trends.collect()
     }
 
-    /// Returns a server on the busiest machine, and that machine's busy time per core.
-    pub fn busiest_machine(&self) -> (Server, u64) {
+    /// Returns a server on the busiest machine, unless only clients run there, and that machine's busy time per core.
+    pub fn busiest_machine(&self) -> (Option<Server>, u64) {
         let machines = self.machines.iter().enumerate();
         let busiest = machines.max_by_key(|(_, machine)| machine.busy);
         let (number, machine) = busiest.expect("there is a machine");
         let mut threads = self.threads.iter();
         let thread = threads.find(|thread| thread.machine == number);
-        let server = thread.expect("a machine has a server").server;
-        (server, machine.busy / self.cores)
+        (thread.map(|it| it.server), machine.busy / self.cores)
     }
 
     /// The server with the busiest thread. One thread can be the limit where single shards get most of the load.

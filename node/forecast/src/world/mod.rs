@@ -9,6 +9,7 @@ mod algorithm;
 mod backlog;
 mod cache;
 mod clients;
+mod cores;
 mod disk;
 mod environment;
 mod machines;
@@ -18,6 +19,7 @@ mod outbox;
 mod placement;
 mod propagation;
 mod requests;
+mod rounds;
 mod step_context;
 mod tally;
 mod transport;
@@ -28,15 +30,16 @@ pub use algorithm::Algorithm;
 pub use placement::Placement;
 pub use step_context::{StepContext, Volume};
 
+use crate::costs::Unit;
 use crate::dice::SeededRng;
 use crate::queue::Queue;
 use crate::result::{Component, Measured, Verdict};
 use crate::scenario::{Scenario, Updates};
 use crate::transaction::Transaction;
 use clients::Clients;
-use disk::Writes;
+use cores::CoreSlot;
 use environment::Environment;
-use machines::{CoreSlot, Machines, Task, Work};
+use machines::{Machines, Task, Work};
 use network::Network;
 use outages::Outages;
 use outbox::Outboxes;
@@ -61,6 +64,11 @@ impl From<Purpose> for u64 {
         purpose as u64
     }
 }
+
+/// The cost of giving a core to a thread that has not slept, or to a thread of the store, as a share of `turn_us`.
+const SWITCH_TURNS: f64 = 0.25;
+/// The same for each further iteration of a data thread that stays awake.
+const ITERATION_TURNS: f64 = 0.15;
 
 /// Converts milliseconds to simulated nanoseconds. `us` does the same for microseconds.
 fn ms(time: f64) -> u64 {
@@ -92,7 +100,7 @@ enum Event<M> {
         start: u32,
         job: Job<M>,
     },
-    /// A server's disk writer has finished its CPU work.
+    /// A server's disk writer or background thread has finished some CPU work.
     Done(Work, CoreSlot),
     /// A data thread has finished a step. `start` is its server's restart count when the step began, which reveals a
     /// crash since.
@@ -105,10 +113,8 @@ enum Event<M> {
         server: Server,
         wait: u64,
     },
-    Synced {
-        server: Server,
-        start: u32,
-    },
+    /// A disk has completed a request, and its writer wakes up.
+    Completed(Server, Work),
     /// The messages from one server to another have waited long enough to be batched.
     FlushOutbox {
         route: (Server, Server),
@@ -172,6 +178,7 @@ pub fn simulate_for<A: Algorithm>(scenario: &Scenario, seed: u64, length: Length
     let mut measured = None;
     while let Some(event) = world.queue.pop() {
         world.environment.now = world.queue.now();
+        world.machines.now = world.queue.now();
         world.tally.events += 1;
         world.handle(event);
         world.run_ready();
@@ -254,9 +261,9 @@ impl<'s, A: Algorithm> World<'s, A> {
             Event::WorkerDone(slot, job) => self.on_worker_done(slot, job),
             Event::Handled { thread, start, job } => self.on_handled(thread, start, job),
             Event::StepDone { thread, start } => self.on_step_done(thread, start),
-            Event::Done(work, slot) => self.on_done(work, slot),
+            Event::Done(work, slot) => self.on_store_work_done(work, slot),
             Event::DiskWaitOver { server, wait } => self.on_waited(server, wait),
-            Event::Synced { server, start } => self.on_synced(server, start),
+            Event::Completed(server, work) => self.machines.wake_helper(server, work),
             Event::FlushOutbox { route, number } => self.on_flush_outbox(route, number),
             _ => unreachable!("other events are not counted as pending"),
         }
@@ -290,6 +297,7 @@ impl<'s, A: Algorithm> World<'s, A> {
             if self.environment.placement.is_up(server) {
                 let threads = self.machines.threads_of(server);
                 threads.for_each(|thread| self.machines.deliver(thread, Input::Tick));
+                self.probe_if_due(server);
             }
         }
         let tick = A::TICK_MS.expect("the algorithm uses ticks");
@@ -310,6 +318,7 @@ impl<'s, A: Algorithm> World<'s, A> {
     fn reset_stats(&mut self) {
         self.tally.reset_stats(self.environment.now);
         self.network.reset_stats();
+        self.environment.costs.work.fill(0.0);
         self.machines.reset_stats(self.environment.now);
         self.environment
             .propagation
@@ -320,55 +329,40 @@ impl<'s, A: Algorithm> World<'s, A> {
     // ---- CPU work
 
     fn run_ready(&mut self) {
-        while let Some((work, slot)) = self.machines.take_ready(self.environment.now) {
-            let was_idle = slot.was_idle;
-            let wake_time = u64::from(was_idle) * self.environment.costs.wake;
-            let cpu = self.environment.costs.of_wakeup(was_idle);
+        while let Some((work, slot)) = self.machines.take_ready() {
+            let costs = &mut self.environment.costs;
+            let wake_time = u64::from(slot.was_idle) * costs.wake;
             match work {
                 Work::Thread(thread) => {
-                    self.machines.start_thread(thread, slot);
+                    let has_slept = self.machines.start_thread(thread, slot);
+                    let cpu = costs.charge(Unit::Turn, if has_slept { 1.0 } else { SWITCH_TURNS });
                     self.machines
                         .charge_thread(thread, cpu, cpu, self.environment.now);
                     self.tally.on_work(Component::Threads, cpu);
                     self.after(wake_time + cpu, Event::Awake(thread));
                 }
                 Work::Clients => self.begin_worker(wake_time, slot),
-                Work::Round { server, .. } | Work::Written { server, .. } => {
-                    self.charge_cpu(Some(server), Component::Threads, cpu);
-                    self.after(wake_time + cpu, Event::Done(work, slot));
+                Work::Writer { server, .. } | Work::Background(server) => {
+                    let turn = costs.charge(Unit::Turn, SWITCH_TURNS);
+                    self.charge_cpu(Some(server), Component::Threads, turn);
+                    let cpu = self.begin_store_work(work);
+                    self.after(wake_time + turn + cpu, Event::Done(work, slot));
                 }
             }
         }
     }
 
-    /// Charges the CPU time of a server's writer or, for `None`, of the clients.
+    /// Charges the CPU time of a server's other threads or, for `None`, of the clients.
     fn charge_cpu(&mut self, server: Option<Server>, part: Component, cpu: u64) {
         self.machines.charge_machine(server, cpu);
         self.tally.on_work(part, cpu);
-    }
-
-    fn on_done(&mut self, work: Work, slot: CoreSlot) {
-        let server = match work {
-            Work::Round { server, start } => {
-                self.sync(server, start);
-                server
-            }
-            Work::Written { server, start } => {
-                self.on_written(server, start);
-                server
-            }
-            Work::Thread(_) | Work::Clients => {
-                unreachable!("data threads and workers have their own completion events")
-            }
-        };
-        self.machines.park_writer(server, slot);
     }
 
     /// Starts the next task of a data thread that has a core.
     fn run_thread(&mut self, thread: usize) {
         match self.machines.next_task(thread) {
             Some(Task::Message(job)) => {
-                let (cpu, start) = (self.cost(&job), self.machines.threads[thread].restarts);
+                let (cpu, start) = (self.charge(&job), self.machines.threads[thread].restarts);
                 self.machines
                     .charge_thread(thread, cpu, cpu, self.environment.now);
                 self.tally.on_work(Component::Transport, cpu);
@@ -376,13 +370,14 @@ impl<'s, A: Algorithm> World<'s, A> {
             }
             Some(Task::Step) => self.run_step(thread),
             Some(Task::Flush) => self.flush(thread),
+            Some(Task::CloseRound) => self.close_round(thread),
             None => {}
         }
     }
 
     /// Lets a data thread continue after a task, unless another thread takes its core.
     fn resume(&mut self, thread: usize) {
-        if self.machines.keeps_core(thread, self.environment.now) {
+        if self.machines.keeps_core(thread) {
             self.run_thread(thread);
         }
     }
@@ -394,16 +389,6 @@ impl<'s, A: Algorithm> World<'s, A> {
         self.resume(thread);
     }
 
-    /// Passes the thread's writes to the disk. If the disk is quick, the thread waits for them.
-    fn flush(&mut self, number: usize) {
-        let thread = &mut self.machines.threads[number];
-        let (server, writes) = (thread.server, thread.unflushed.take());
-        match writes.is_some_and(|writes| self.write(server, writes)) {
-            true => self.machines.wait_for_round(number),
-            false => self.resume(number),
-        }
-    }
-
     /// Runs one step, in which the thread handles its whole mailbox.
     fn run_step(&mut self, number: usize) {
         let thread = &mut self.machines.threads[number];
@@ -412,7 +397,8 @@ impl<'s, A: Algorithm> World<'s, A> {
         let mut output = std::mem::take(&mut thread.output);
         // The wake-up has paid for the first iteration.
         if std::mem::replace(&mut thread.has_stepped, true) {
-            output.cpu[Component::Threads as usize] += self.environment.costs.of_wakeup(false);
+            let costs = &mut self.environment.costs;
+            output.cpu[Component::Threads as usize] += costs.charge(Unit::Turn, ITERATION_TURNS);
         }
         for input in inputs.drain(..) {
             let mut ctx = StepContext {
@@ -437,52 +423,6 @@ impl<'s, A: Algorithm> World<'s, A> {
         (thread.mailbox, thread.output) = (inputs, output);
         let thread = number;
         self.after(duration, Event::StepDone { thread, start });
-    }
-
-    /// Releases the step's writes and messages, unless the server has crashed since the step began.
-    fn on_step_done(&mut self, number: usize, start: u32) {
-        let thread = &mut self.machines.threads[number];
-        let mut output = std::mem::take(&mut thread.output);
-        let (server, lost) = (thread.server, thread.restarts != start);
-        let has_waited = thread.unflushed.is_some();
-        if !lost {
-            self.release(number, server, &mut output);
-        }
-        output.clear();
-        let thread = &mut self.machines.threads[number];
-        thread.output = output;
-        // As on a node, awaited writes wait for one more step, so that messages go out and new writes share the sync.
-        match &thread.unflushed {
-            Some(writes) if has_waited || !writes.awaited => self.flush(number),
-            _ => self.resume(number),
-        }
-    }
-
-    fn release(
-        &mut self,
-        thread: usize,
-        at: Server,
-        output: &mut step_context::StepOutput<A::Message>,
-    ) {
-        if !output.writes.is_empty() {
-            let unflushed = &mut self.machines.threads[thread].unflushed;
-            let writes = unflushed.get_or_insert_with(|| Writes::new(thread));
-            writes.numbers.append(&mut output.writes);
-            writes.bytes += output.written_bytes;
-            writes.awaited |= output.awaited;
-        }
-        for (transaction, outcome) in output.answers.drain(..) {
-            self.send(Frame::Response(at, transaction, outcome));
-        }
-        // Each server gets one envelope. The sort is stable, so messages to one server keep their order.
-        output.sends.sort_by_key(|sent| sent.to);
-        let mut sends = output.sends.drain(..).peekable();
-        while let Some(first) = sends.next() {
-            let to = first.to;
-            let mut batch = vec![first];
-            batch.extend(std::iter::from_fn(|| sends.next_if(|next| next.to == to)));
-            self.post(at, thread, batch);
-        }
     }
 }
 

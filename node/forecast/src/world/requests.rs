@@ -74,8 +74,11 @@ impl<A: Algorithm> World<'_, A> {
         }
         self.outages.on_reply(&transaction, site, outcome, now);
         if self.scenario.load.arrivals == Arrivals::Closed && !self.tally.is_finished() {
-            let pause = self.clients.pause(transaction.client);
-            self.queue.after(pause, Event::Next(transaction.client));
+            match self.clients.pause(transaction.client) {
+                // The client's thread does not go to sleep in between.
+                0 if self.machines.has_clients() => self.on_next(transaction.client),
+                pause => self.queue.after(pause, Event::Next(transaction.client)),
+            }
         }
     }
 }

@@ -6,9 +6,13 @@
 
 use super::environment::Environment;
 use super::{Placement, Server, Shard};
+use crate::costs::Unit;
 use crate::result::Component;
 use crate::transaction::Transaction;
 use std::rc::Rc;
+
+/// The share of a write's CPU time that a node spends outside its data threads, mostly in moving the write into RocksDB.
+const BACKGROUND_SHARE: f64 = 0.6;
 
 /// An algorithm's handle to the current server and step.
 #[derive(Debug)]
@@ -26,9 +30,13 @@ pub struct StepContext<'w, M> {
 #[derive(Clone, Copy, Debug)]
 pub struct Volume {
     pub updates: u64,
-    /// The number of storage rows. An update of one object has three: its record, its outcome and the object.
+    /// The number of storage rows. An update of one object has three: one for its record, and two for the object.
     pub rows: u64,
     pub bytes: u64,
+}
+
+impl Volume {
+    pub const ROWS_PER_OBJECT: u64 = 2;
 }
 
 /// The output and cost of a step.
@@ -38,6 +46,8 @@ pub(super) struct StepOutput<M> {
     /// The ids that the algorithm gave to its disk writes. `written_bytes` is their total size.
     pub writes: Vec<u64>,
     pub written_bytes: u64,
+    /// The CPU time that the writes will take on the background thread.
+    pub background_cpu: u64,
     /// True if a client waits for one of the writes.
     pub awaited: bool,
     pub answers: Vec<(Rc<Transaction>, Outcome)>,
@@ -85,6 +95,7 @@ impl<M> Default for StepOutput<M> {
             sends: Vec::new(),
             writes: Vec::new(),
             written_bytes: 0,
+            background_cpu: 0,
             awaited: false,
             answers: Vec::new(),
             cpu: [0; Component::COUNT],
@@ -105,7 +116,7 @@ impl<M> StepOutput<M> {
         self.writes.clear();
         self.answers.clear();
         (self.written_bytes, self.io_wait, self.awaited) = (0, 0, false);
-        self.cpu = [0; Component::COUNT];
+        (self.cpu, self.background_cpu) = ([0; Component::COUNT], 0);
     }
 }
 
@@ -160,7 +171,8 @@ impl<M> StepContext<'_, M> {
     pub fn execute_on(&mut self, objects: impl Iterator<Item = u32>) {
         let environment = &mut *self.environment;
         for object in objects {
-            self.output.cpu[Component::Transactions as usize] += environment.costs.operation;
+            self.output.cpu[Component::Transactions as usize] +=
+                environment.costs.charge(Unit::Operation, 1.0);
             if let Some(caches) = &mut environment.caches
                 && !caches[self.at.0].touch(object)
             {
@@ -168,6 +180,18 @@ impl<M> StepContext<'_, M> {
                 environment.misses += 1;
             }
         }
+    }
+
+    /// Charges the cost of deciding an update's outcome and building its record, which is that of storing it.
+    pub(crate) fn decide(&mut self, transaction: &Transaction) {
+        let records = self.volume(transaction).rows as f64 / 3.0;
+        self.charge(Unit::Record, records);
+    }
+
+    /// Charges work that belongs to the execution of a transaction.
+    pub(crate) fn charge(&mut self, unit: Unit, count: f64) {
+        let cpu = self.environment.costs.charge(unit, count);
+        self.output.cpu[Component::Transactions as usize] += cpu;
     }
 
     /// Writes to the disk. `on_durable` reports `number` once the write is durable.
@@ -182,9 +206,12 @@ impl<M> StepContext<'_, M> {
             true => Component::Replication,
             false => Component::Store,
         };
-        let costs = &self.environment.costs;
-        self.output.cpu[part as usize] +=
-            volume.rows * costs.record / 3 + costs.of_bytes(volume.bytes);
+        let costs = &mut self.environment.costs;
+        let cpu =
+            costs.charge(Unit::Record, volume.rows as f64 / 3.0) + costs.charge_bytes(volume.bytes);
+        let later = (cpu as f64 * BACKGROUND_SHARE) as u64;
+        self.output.cpu[part as usize] += cpu - later;
+        self.output.background_cpu += later;
         self.output.io_wait += volume.updates * costs.write;
         self.output.writes.push(number);
         self.output.written_bytes += volume.bytes;
@@ -263,6 +290,7 @@ impl<M> StepContext<'_, M> {
         outer.writes.append(&mut inner.writes);
         outer.answers.append(&mut inner.answers);
         outer.written_bytes += inner.written_bytes;
+        outer.background_cpu += inner.background_cpu;
         outer.awaited |= inner.awaited;
         outer.io_wait += inner.io_wait;
         for (sum, part) in outer.cpu.iter_mut().zip(inner.cpu) {
@@ -326,7 +354,7 @@ impl<M> StepContext<'_, M> {
     pub fn volume(&self, transaction: &Transaction) -> Volume {
         Volume {
             updates: 1,
-            rows: 2 + transaction.writes,
+            rows: 1 + Volume::ROWS_PER_OBJECT * transaction.writes,
             bytes: self.update_bytes(transaction),
         }
     }

@@ -231,6 +231,7 @@ impl<A: Algorithm> World<'_, A> {
             between_servers: self.network.between_servers,
             with_clients: self.network.with_clients,
             cpu: tally.cpu.map(|time| time as f64 / 1e9),
+            work: self.environment.costs.work,
             verdict,
             resources,
             packets: self.network.packets.clone(),
@@ -247,10 +248,11 @@ impl<A: Algorithm> World<'_, A> {
         let name = |server: Server| self.scenario.server_name(server.0);
         let (link, link_busy) = self.network.busiest(self.scenario);
         let machine = self.machines.busiest_machine();
+        let owner = machine.0.map_or("the clients".to_string(), name);
         let thread = self.machines.busiest_thread();
         let disk = self.machines.busiest_disk();
         let mut resources = vec![
-            (format!("processors of {}", name(machine.0)), machine.1),
+            (format!("processors of {owner}"), machine.1),
             (format!("one thread of {}", name(thread.0)), thread.1),
             (format!("disk of {}", name(disk.0)), disk.1),
             (link, link_busy),

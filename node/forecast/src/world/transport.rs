@@ -4,12 +4,14 @@
 //! on their own machines cost no CPU time.
 
 use super::Algorithm;
-use super::machines::CoreSlot;
+use super::cores::CoreSlot;
 use super::network::Endpoint;
-use super::outbox::{Envelope, Posted};
+use super::outbox::{Envelope, Woken};
 use super::step_context::{Outcome, Outgoing};
 use super::{Event, Input, Server, World};
+use crate::costs::Unit;
 use crate::result::Component;
+use crate::scenario::Protocol;
 use crate::transaction::Transaction;
 use std::rc::Rc;
 
@@ -73,41 +75,38 @@ impl<A: Algorithm> World<'_, A> {
         self.machines.submit(thread, job);
     }
 
-    /// Posts one step's messages for one server to the outbox.
-    pub(super) fn post(&mut self, from: Server, thread: usize, sent: Vec<Outgoing<A::Message>>) {
-        let Some(to) = sent.first().map(|first| first.to) else {
-            return;
-        };
-        let awaited = sent.iter().any(|each| each.awaited);
-        let bytes = sent.iter().map(|each| each.bytes).sum();
-        let mut parts: Vec<(usize, Vec<_>)> = Vec::new();
-        for each in sent {
-            let thread = match each.shard {
-                Some(shard) => self.machines.thread_of(to, shard),
-                None => self.machines.counterpart(thread, to),
-            };
-            match parts.last_mut() {
-                Some((last, messages)) if *last == thread => messages.push(each.message),
-                _ => parts.push((thread, vec![each.message])),
-            }
-        }
-        let envelope = Envelope {
-            from,
-            to,
-            bytes,
-            parts,
+    /// Queues a message for another server in its outbox.
+    pub(super) fn post(&mut self, from: Server, thread: usize, sent: Outgoing<A::Message>) {
+        let to = sent.to;
+        let thread = match sent.shard {
+            Some(shard) => self.machines.thread_of(to, shard),
+            None => self.machines.counterpart(thread, to),
         };
         // Messages between the shards of one server go straight to the mailboxes.
         if to == from {
-            return self.deliver(Frame::Envelope(Box::new(envelope)));
+            let messages = vec![sent.message];
+            return self
+                .machines
+                .deliver(thread, Input::Messages { from, messages });
         }
-        match self.outboxes.post(envelope, awaited, self.environment.now) {
-            Posted::SendNow(envelope) => self.send(Frame::Envelope(Box::new(envelope))),
-            Posted::Delayed { length, number } => {
-                let route = (from, to);
-                self.after(length, Event::FlushOutbox { route, number });
+        self.outboxes.push(from, thread, sent);
+        let receivers = &mut self.machines.rounds[from.0].receivers;
+        if !receivers.contains(&to) {
+            receivers.push(to);
+        }
+    }
+
+    /// Lets the server's outboxes send the messages that were posted.
+    pub(super) fn send_queued(&mut self, from: Server) {
+        for to in std::mem::take(&mut self.machines.rounds[from.0].receivers) {
+            let route = (from, to);
+            match self.outboxes.wake(route, self.environment.now) {
+                Woken::SendNow(envelope) => self.send(Frame::Envelope(Box::new(envelope))),
+                Woken::Delayed { length, number } => {
+                    self.after(length, Event::FlushOutbox { route, number });
+                }
+                Woken::Unchanged => {}
             }
-            Posted::Appended => {}
         }
     }
 
@@ -123,7 +122,7 @@ impl<A: Algorithm> World<'_, A> {
     /// Starts a worker of the clients that has been given a core. `wake_time` is the delay until the core runs.
     pub(super) fn begin_worker(&mut self, wake_time: u64, slot: CoreSlot) {
         if let Some(job) = self.machines.first_job(slot) {
-            let wakeup = self.environment.costs.of_wakeup(slot.was_idle);
+            let wakeup = self.environment.costs.of(Unit::Turn, 1.0);
             self.charge_cpu(None, Component::Clients, wakeup);
             self.run_worker(slot, wake_time + wakeup, job);
         }
@@ -137,16 +136,22 @@ impl<A: Algorithm> World<'_, A> {
 
     pub(super) fn on_worker_done(&mut self, slot: CoreSlot, job: Job<A::Message>) {
         self.finish_job(job);
-        if let Some(next) = self.machines.next_job(slot, self.environment.now) {
+        if let Some(next) = self.machines.next_job(slot) {
             self.run_worker(slot, 0, next);
         }
     }
 
-    /// Returns a server's CPU time for the job.
-    pub(super) fn cost(&self, job: &Job<A::Message>) -> u64 {
-        let costs = &self.environment.costs;
+    /// Counts a server's work for the job, and returns its CPU time.
+    pub(super) fn charge(&mut self, job: &Job<A::Message>) -> u64 {
         let (Job::Send(frame) | Job::Receive(frame)) = job;
-        costs.message / 2 + costs.of_bytes(self.bytes(frame))
+        let bytes = self.bytes(frame);
+        let costs = &mut self.environment.costs;
+        let extra = match frame {
+            Frame::Envelope(envelope) => costs.charge(Unit::Item, envelope.items() as f64 / 2.0),
+            _ if self.scenario.load.protocol == Protocol::Http => costs.charge(Unit::Http, 0.5),
+            _ => 0,
+        };
+        costs.charge(Unit::Message, 0.5) + costs.charge_bytes(bytes) + extra
     }
 
     pub(super) fn finish_job(&mut self, job: Job<A::Message>) {

@@ -154,15 +154,7 @@ fn advise(observed: Observed, costs: Costs, measured_costs: bool) -> Result<Advi
     };
     let mut current = forecast(&observed, &[scenario(&observed, &costs, &copies)])?.remove(0);
     if !measured_costs && let Some(factor) = cpu_factor(&observed, &current) {
-        for cost in [
-            &mut costs.turn_us,
-            &mut costs.message_us,
-            &mut costs.operation_us,
-            &mut costs.record_us,
-            &mut costs.byte_ns,
-        ] {
-            *cost *= factor;
-        }
+        costs = costs.with_units(costs.of_units().map(|cost| cost * factor));
         current = forecast(&observed, &[scenario(&observed, &costs, &copies)])?.remove(0);
     }
     let mut advice = Advice {

@@ -1,5 +1,6 @@
 //! Measures the disk: sync latency, write bandwidth and the latency of an uncached read. It uses plain files with a store's access pattern.
 
+use crate::measure::statistics::upper_median;
 use crate::measure::temp_dir;
 use anyhow::Context;
 use rustix::fs::{Advice, fadvise};
@@ -66,11 +67,11 @@ fn time_syncs(path: &Path) -> anyhow::Result<f64> {
     Ok(ms(started.elapsed()) / f64::from(count))
 }
 
-/// Returns the write bandwidth in MB/s, excluding the fixed cost of the syncs.
+/// Returns the median write bandwidth in MB/s, excluding the fixed cost of the syncs.
 fn time_writes(path: &Path, sync_ms: f64) -> anyhow::Result<f64> {
     let mut file = File::create(path)?;
     let mut chunk = vec![0_u8; CHUNK_BYTES];
-    let mut took_ms = 0.0;
+    let mut took_ms = Vec::new();
     for number in 0..CHUNKS {
         // All blocks differ, so that the file system cannot deduplicate them.
         for (index, block) in chunk.chunks_mut(BLOCK_BYTES).enumerate() {
@@ -80,9 +81,9 @@ fn time_writes(path: &Path, sync_ms: f64) -> anyhow::Result<f64> {
         let started = Instant::now();
         file.write_all(&chunk)?;
         file.sync_data()?;
-        took_ms += (ms(started.elapsed()) - sync_ms).max(0.001);
+        took_ms.push((ms(started.elapsed()) - sync_ms).max(0.001));
     }
-    Ok((CHUNKS * CHUNK_BYTES) as f64 / 1e3 / took_ms)
+    Ok(CHUNK_BYTES as f64 / 1e3 / upper_median(took_ms.into_iter()))
 }
 
 /// Returns the mean duration in ms of an uncached read. On an in-memory file system it is nearly zero.
