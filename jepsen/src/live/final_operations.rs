@@ -1,6 +1,6 @@
 //! The operations after the faults:
 //!
-//! 1. reads of the keys that a user's generator wrote, before anything overwrites them;
+//! 1. reads of the keys that a user's generator wrote, before anything overwrites them. A queue is emptied;
 //! 2. a write, because a seemingly healthy system might serve only reads;
 //! 3. the final reads at each server, if they can show a loss that a probe would overwrite;
 //! 4. the probes, which repeat the operations that worked earlier;
@@ -120,18 +120,23 @@ impl FinalOperations<'_> {
             return Ok(());
         };
         let mut clients = self.servers().await?;
-        // The system may still be starting. If no server ever responds, the run lacks evidence.
+        // The system may still be starting. If no server ever responds, the run lacks evidence. An empty queue may
+        // refuse a `dequeue` for good, so the harness does not wait for one.
         let (candidates, timeout) = (&mut Candidates::any(&mut clients), self.write_timeout);
         let read = self.repeat_until_ok(candidates, timeout, |_, previous| {
-            previous.is_none().then(|| first.clone())
+            (previous.is_none() && first.f != "dequeue").then(|| first.clone())
         });
         if read.await?.is_err() {
             return Ok(());
         }
+        // A broken queue may never become empty.
+        let until = Instant::now() + timeout;
         for mut client in clients {
             self.lane.switch_client();
             for op in &reads {
-                self.lane.invoke(&mut *client, op).await?;
+                while has_message(op, &self.lane.invoke(&mut *client, op).await?)
+                    && Instant::now() < until
+                {}
             }
         }
         Ok(())
@@ -317,6 +322,12 @@ impl FinalOperations<'_> {
         }
         Ok(Ok(previous.map(|(_, done)| done)))
     }
+}
+
+/// Whether a queue returned a message, so that it may have another.
+fn has_message(op: &Op, done: &Completion) -> bool {
+    let is_empty = done.value.is_nil() || done.value.name() == Some("empty");
+    op.f == "dequeue" && done.kind == Type::Ok && !is_empty
 }
 
 fn describe_last((op, done): (Op, Completion)) -> String {

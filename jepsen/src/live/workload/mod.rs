@@ -139,7 +139,8 @@ pub trait Workload: Send + Sync {
     fn last(&self) -> Vec<Op>;
 
     /// Reads of written data that run at each server after the faults, before the final write and the probes overwrite
-    /// it. They may fail. They also replace the final reads if `last` is empty.
+    /// it. They may fail. They also replace the final reads if `last` is empty. A `dequeue` is repeated until its queue
+    /// is empty.
     fn read_back(&self) -> Vec<Op> {
         Vec::new()
     }

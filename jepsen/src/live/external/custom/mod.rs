@@ -41,6 +41,8 @@ pub struct Custom {
     generators: Vec<Arc<Mutex<Requests>>>,
     shared: Arc<Shared>,
     final_reads: Vec<Op>,
+    /// The request that empties a queue in the end. `None` if values repeat, because a long queue is then too slow to check.
+    dequeue: Option<Op>,
     /// The first request of the harness's own generator.
     any_request: Op,
 }
@@ -74,10 +76,14 @@ impl Custom {
             let _ = requests.read_ahead(SAMPLE_REQUESTS);
             sample.extend(requests.ahead().cloned());
         }
-        let reserve = match has_faults && model.model == Some(ModelName::Queue) {
-            true => queue_reserve(&sample),
-            false => 0,
+        let is_queue = model.model == Some(ModelName::Queue);
+        let is_unique = is_queue && has_unique_messages(&sample);
+        let reserve = match (has_faults && is_queue, is_unique) {
+            (true, true) => QUEUE_RESERVE,
+            (true, false) => QUEUE_RESERVE_WITH_REPEATS,
+            (false, _) => 0,
         };
+        let dequeue = sample.iter().find(|op| is_unique && op.f == "dequeue");
         let share = |requests| Arc::new(Mutex::new(requests));
         Ok(Custom {
             generators: generators.into_iter().map(share).collect(),
@@ -88,27 +94,28 @@ impl Custom {
                 own_writes: Mutex::default(),
             }),
             final_reads,
+            dequeue: dequeue.cloned(),
             any_request: sample.swap_remove(0),
         })
     }
 }
 
-fn queue_reserve(sample: &[Op]) -> i64 {
+fn has_unique_messages(sample: &[Op]) -> bool {
     let (mut messages, mut seen) = (
         sample.iter().filter(|op| op.f == "enqueue"),
         BTreeSet::new(),
     );
-    match messages.all(|op| seen.insert((&op.key, &op.value))) {
-        true => QUEUE_RESERVE,
-        false => QUEUE_RESERVE_WITH_REPEATS,
-    }
+    messages.all(|op| seen.insert((&op.key, &op.value)))
 }
 
 impl Shared {
-    /// A model program may lack a condition that the system has, because failed operations never reach it.
+    /// A model program may lack a condition that the system has, because failed operations never reach it. So does
+    /// the model `queue` if the queue has a capacity. The probe of a `dequeue` begins with an `enqueue`.
     fn is_unconditional(&self, name: &str) -> bool {
-        self.functions.is_unconditional(name)
-            && !(self.functions.has_own_model() && lock(&self.shaping).was_refused(name))
+        let was_refused = |name| lock(&self.shaping).was_refused(name);
+        let has_condition = (self.functions.has_own_model() && was_refused(name))
+            || (matches!(name, "enqueue" | "dequeue") && was_refused("enqueue"));
+        self.functions.is_unconditional(name) && !has_condition
     }
 
     /// Returns a write from the harness's own generator, for `key` if there is one. Prefers a value that the harness has
@@ -183,8 +190,14 @@ impl Workload for Custom {
             .flat_map(|it| self.shared.functions.reads_of(it));
         // The model `convergence` allows no write after such a read.
         let final_reads = self.final_reads.iter().filter(|op| op.f != "final-read");
+        let dequeues = keys.iter().filter_map(|key| {
+            let dequeue = self.dequeue.clone()?;
+            let has_messages = lock(&self.shared.shaping).has_messages(key);
+            let key = Some(key.clone()).filter(|key| !key.is_nil());
+            has_messages.then_some(Op { key, ..dequeue })
+        });
         let mut distinct = Vec::new();
-        for read in final_reads.cloned().chain(reads) {
+        for read in final_reads.cloned().chain(reads).chain(dequeues) {
             if !distinct.contains(&read) {
                 distinct.push(read);
             }

@@ -117,4 +117,9 @@ impl Shaping {
         let earlier = evenly(self.earlier.clone(), READ_BACK_MAX);
         earlier.chain(self.recent.iter().cloned()).collect()
     }
+
+    /// Whether the clients have left a message in the queue with this key.
+    pub fn has_messages(&self, key: &Value) -> bool {
+        self.lengths.get(key).is_some_and(|length| *length > 0)
+    }
 }

@@ -138,6 +138,40 @@ fn a_queue_keeps_messages_for_a_fault() {
 }
 
 #[test]
+fn a_queue_with_unique_messages_is_emptied_in_the_end() {
+    for (message, expected) in [("n", vec![r#"{"f":"dequeue","key":7}"#]), ("1", vec![])] {
+        let requests =
+            format!("dict(f='enqueue', key=7, value={message}), dict(f='dequeue', key=7)");
+        let workload = custom(&built_in(ModelName::Queue), &requests);
+        assert_eq!(workload.read_back(), []);
+        succeed(&mut *workload.generator(0, 1), 4);
+        let reads = Vec::from_iter(workload.read_back().iter().map(request));
+        assert_eq!(reads, expected);
+    }
+}
+
+#[test]
+fn a_queue_with_a_capacity_may_refuse_the_writes_of_the_harness() {
+    let workload = custom(
+        &built_in(ModelName::Queue),
+        "dict(f='enqueue', value=n), dict(f='dequeue')",
+    );
+    let mut generator = workload.generator(0, 1);
+    let enqueue = succeed(&mut *generator, 1).remove(0);
+    assert!(workload.final_write(0).is_some());
+    let full = Completion {
+        kind: Type::Fail,
+        ..Completion::ok(Value::Nil)
+    };
+    generator.learn(&enqueue, &full);
+    let dequeue = succeed(&mut *generator, 1).remove(0);
+    assert_eq!(dequeue.f, "dequeue");
+    assert_eq!(workload.final_write(0), None);
+    assert_eq!(workload.probe(&enqueue, None), None);
+    assert_eq!(workload.probe(&dequeue, None), None);
+}
+
+#[test]
 fn a_model_program_decides_which_operations_are_evidence() {
     let guarantees = Guarantees {
         durability: Durability::Always,
