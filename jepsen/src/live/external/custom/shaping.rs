@@ -2,7 +2,7 @@
 //!
 //! - After a fault, the newest keys are read before they are overwritten.
 //! - A queue keeps a reserve of messages, so that it is not empty at a fault.
-//! - The keys that were written before each fault are remembered for the reads at the end.
+//! - The keys that were written or deleted before each fault are remembered for the reads at the end.
 //!
 //! A request that is in the way is replaced. A generator has to tolerate that, as it has to tolerate a failure.
 
@@ -34,7 +34,9 @@ pub struct Shaping {
     lengths: BTreeMap<Value, i64>,
     /// The keys of the last acknowledged writes, the newest first.
     recent: VecDeque<Value>,
-    /// The keys that were recent at a fault.
+    /// The same for deletions. They are kept apart, because a read of an absent key is no evidence.
+    deleted: VecDeque<Value>,
+    /// The keys that were in one of these lists at a fault.
     earlier: Vec<Value>,
     /// The keys that have not been read since the last fault.
     protected: BTreeSet<Value>,
@@ -61,7 +63,8 @@ impl Shaping {
 
     pub fn on_fault(&mut self) {
         self.faults += 1;
-        self.earlier.extend(self.recent.iter().cloned());
+        let newest = self.recent.iter().chain(&self.deleted);
+        self.earlier.extend(newest.cloned());
         self.protected = self.recent.iter().take(PROTECTED_KEYS).cloned().collect();
     }
 
@@ -103,10 +106,13 @@ impl Shaping {
             }
             if done.kind == Type::Ok && !functions.is_read(name) {
                 self.recent.retain(|other| other != key);
-                if name != "delete" {
-                    self.recent.push_front(key.clone());
-                    self.recent.truncate(RECENT_KEYS);
-                }
+                self.deleted.retain(|other| other != key);
+                let newest = match name {
+                    "delete" => &mut self.deleted,
+                    _ => &mut self.recent,
+                };
+                newest.push_front(key.clone());
+                newest.truncate(RECENT_KEYS);
             } else if done.kind == Type::Ok && faults == self.faults {
                 self.protected.remove(key);
             }
@@ -115,7 +121,8 @@ impl Shaping {
 
     pub fn keys_to_read_back(&self) -> BTreeSet<Value> {
         let earlier = evenly(self.earlier.clone(), READ_BACK_MAX);
-        earlier.chain(self.recent.iter().cloned()).collect()
+        let newest = self.recent.iter().chain(&self.deleted);
+        earlier.chain(newest.cloned()).collect()
     }
 
     /// Whether the clients have left a message in the queue with this key.

@@ -172,6 +172,20 @@ fn a_queue_with_a_capacity_may_refuse_the_writes_of_the_harness() {
 }
 
 #[test]
+fn deleted_keys_are_read_back() {
+    let workload = custom(
+        &built_in(ModelName::Kv),
+        "dict(f='put', key=n, value=n), dict(f='get', key=n), dict(f='delete', key=n)",
+    );
+    let mut generator = workload.generator(0, 1);
+    succeed(&mut *generator, 3);
+    workload.on_fault();
+    let last = succeed(&mut *generator, 300).pop().unwrap();
+    let keys = Vec::from_iter(workload.read_back().into_iter().map(|op| op.key));
+    assert!(keys.contains(&Some(Value::Int(0))) && keys.contains(&last.key));
+}
+
+#[test]
 fn a_model_program_decides_which_operations_are_evidence() {
     let guarantees = Guarantees {
         durability: Durability::Always,
