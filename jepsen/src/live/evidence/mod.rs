@@ -67,6 +67,9 @@ impl Evidence {
             let evidence = PropertyEvidence::count(report.checker, &found, &timeline.onsets);
             if let Some(why) = evidence.why_lacking(&result.faults) {
                 report.verdict = Verdict::Unknown(why);
+            } else {
+                let warning = warning(&found, &timeline.onsets, &result.faults);
+                result.failovers.remarks.extend(warning);
             }
             properties.push(evidence);
         }
@@ -86,6 +89,25 @@ impl Evidence {
         let count = |it: &PropertyEvidence| Some((it.checker, (*it.by_fault.get(index)?)?));
         self.properties.iter().filter_map(count).collect()
     }
+}
+
+/// Returns a warning if all evidence for a fault is results that were written after it.
+fn warning(
+    found: &[Observation],
+    onsets: &[Option<Onset>],
+    faults: &[AppliedFault],
+) -> Option<String> {
+    let is_seen = |onset: &Onset| {
+        let is_older = |it: &Observation| it.returned_ns < onset.start && it.at_ns > onset.end;
+        found.iter().any(is_older)
+    };
+    let is_unseen = |onset: &Option<Onset>| onset.as_ref().is_some_and(|it| !is_seen(it));
+    let fault = &faults[onsets.iter().position(is_unseen)?];
+    Some(format!(
+        "warning: after {} at {:.1} s, the operations returned only values that were written later, so the history may hide a loss",
+        fault.name(),
+        fault.began_ns as f64 / 1e9
+    ))
 }
 
 impl PropertyEvidence {

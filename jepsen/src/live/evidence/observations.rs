@@ -17,6 +17,9 @@ const WATCHES: &str = "watches";
 pub struct Observation {
     /// The time by which the observed write had begun, and a write of the object had been acknowledged.
     pub written_ns: i64,
+    /// The same, or the later invocation of a write whose argument an update of a model program returned. Such a result
+    /// may depend on that write alone, as the `pop` of a stack does.
+    pub returned_ns: i64,
     /// The invocation of the observing operation.
     pub at_ns: i64,
 }
@@ -133,7 +136,23 @@ impl<'a> Objects<'a> {
             Some(first_ns.max(source_ns))
         });
         let written_ns = ages.min()?;
-        Some(Observation { written_ns, at_ns })
+        let returned_ns = self.returned_ns(operation, ended_ns);
+        Some(Observation {
+            written_ns,
+            returned_ns: written_ns.max(returned_ns.unwrap_or(written_ns)),
+            at_ns,
+        })
+    }
+
+    /// With a model program, returns the invocation of the last write whose argument is the operation's result.
+    fn returned_ns(&self, operation: &'a Operation, ended_ns: i64) -> Option<i64> {
+        self.own_model.as_ref()?;
+        let (key, argument) = self.keys.split(operation.key.as_ref(), &operation.asked);
+        let (_, result) = self.keys.split(operation.key.as_ref(), &operation.answered);
+        let times_ns = self.sources_ns.get(&(key, result))?;
+        let before = &times_ns[..times_ns.partition_point(|it| *it <= ended_ns)];
+        let is_returned = !result.is_nil() && result != argument;
+        before.last().copied().filter(|_| is_returned)
     }
 
     /// If no write has a key, the key of a read only names the reader.
@@ -238,7 +257,11 @@ fn of_expiry(history: &Operations, present: bool) -> Vec<Observation> {
         };
         found.extend(keys.into_iter().filter_map(|key| {
             let (written_ns, at_ns) = (*puts_ns.get(key)?, operation.time_ns?);
-            Some(Observation { written_ns, at_ns })
+            Some(Observation {
+                written_ns,
+                returned_ns: written_ns,
+                at_ns,
+            })
         }));
     }
     found

@@ -14,6 +14,10 @@ use crate::testing::history;
 const LOCK_MODEL: &str = "(None, op['value']) if op['f'] == 'lock' else (op['value'], None)";
 const CELL_MODEL: &str = "(op['state'], op['value']) if op['f'] == 'store' \
     else (op['state'] if op['unknown'] else op['result'], op['state'])";
+/// A state is `null`, or the pair of the top element and the state below it.
+const STACK_MODEL: &str = "(op['state'], [op['value'], op['state']]) if op['f'] == 'push' \
+    else (op['state'] if op['unknown'] or op['result'] == (op['state'] or [None])[0] else 0, \
+    (op['state'] or [None, None])[1])";
 
 fn built_in(model: ModelName) -> ModelChoice {
     let mut choice = ModelChoice::default();
@@ -185,37 +189,57 @@ fn deleted_keys_are_read_back() {
     assert!(keys.contains(&Some(Value::Int(0))) && keys.contains(&last.key));
 }
 
-#[test]
-fn a_model_program_decides_which_operations_are_evidence() {
+fn with_program(transition: &str, requests: &str) -> WithModel {
+    let model = program(transition);
+    let workload = Box::new(custom(&model, requests));
+    WithModel { workload, model }
+}
+
+/// Assesses a history with one fault.
+fn assess(workload: &WithModel, text: &str) -> (Evidence, RunResult) {
     let guarantees = Guarantees {
         durability: Durability::Always,
         reads: ReadGuarantee::Latest,
     };
-    let model = program(CELL_MODEL);
-    let workload = custom(
-        &model,
+    let (history, faults) = history(text);
+    let timeline = Timeline {
+        onsets: vec![Some(faults[0].began_ns..faults[0].began_ns)],
+        workload_ns: 0..i64::MAX,
+    };
+    let mut result = RunResult {
+        found: workload.judge(&history, guarantees).unwrap(),
+        faults,
+        ..RunResult::default()
+    };
+    let evidence = Evidence::assess(&history, workload, &timeline, &mut result);
+    (evidence.unwrap(), result)
+}
+
+#[test]
+fn updates_that_return_only_later_values_give_a_warning() {
+    let workload = with_program(STACK_MODEL, "dict(f='push', value=n), dict(f='pop')");
+    for (text, expected) in [
+        ("push - 5 5; kill; push - 6 6; pop - - 6", true),
+        ("push - 5 5; kill; push - 6 6; pop - - 6; pop - - 5", false),
+    ] {
+        let remarks = assess(&workload, text).1.failovers.remarks;
+        let warns = remarks.iter().any(|it| it.contains("written later"));
+        assert_eq!(warns, expected, "{text}");
+    }
+}
+
+#[test]
+fn a_model_program_decides_which_operations_are_evidence() {
+    let workload = with_program(
+        CELL_MODEL,
         "dict(f='store', key=n, value=n), dict(f='lookup', key=n)",
     );
-    let workload = WithModel {
-        workload: Box::new(workload),
-        model,
-    };
     for (text, expected) in [
         ("store 1 5 5; kill; lookup 1 - 5", 1),
         ("store 1 5 5; kill; lookup 2 - -", 0),
         ("store 1 5 5; kill; store 1 6 6; lookup 1 - 6", 0),
     ] {
-        let (history, faults) = history(text);
-        let timeline = Timeline {
-            onsets: vec![Some(faults[0].began_ns..faults[0].began_ns)],
-            workload_ns: 0..i64::MAX,
-        };
-        let mut result = RunResult {
-            found: workload.judge(&history, guarantees).unwrap(),
-            faults,
-            ..RunResult::default()
-        };
-        let evidence = Evidence::assess(&history, &workload, &timeline, &mut result).unwrap();
+        let (evidence, _) = assess(&workload, text);
         assert_eq!(evidence.of_fault(0), [("command", expected)], "{text}");
     }
 }
