@@ -90,6 +90,7 @@ impl Row {
 
     fn requests(&self) -> &'static str {
         match self.load.traffic {
+            _ if self.load.full_log => "full log",
             Traffic::Direct | Traffic::Distant => "gRPC",
             Traffic::Forwarded => "HTTP",
             Traffic::Transfers => "transfers",

@@ -135,11 +135,22 @@ impl Fidelity {
             &self.delays[..self.delays.len().min(2)],
             [self.loads[self.loads.len() / 2]],
         );
-        let other_rows = self
+        let mut other_rows = self
             .measure_all(&mut cluster, &others, delays, &middle, costs)
             .await?;
+        let old = [Load {
+            full_log: true,
+            ..direct[0]
+        }];
+        other_rows.extend(
+            self.measure_all(&mut cluster, &old, &delays[..1], &middle, costs)
+                .await?,
+        );
         say!("gRPC: {}", compare::counts(&rows));
-        say!("HTTP and transfers: {}", compare::counts(&other_rows));
+        say!(
+            "HTTP, transfers and a full log: {}",
+            compare::counts(&other_rows)
+        );
         let mut misses: Vec<String> = rows
             .iter()
             .chain(&other_rows)

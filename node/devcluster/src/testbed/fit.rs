@@ -7,14 +7,15 @@
 use super::calibration::{Fitted, MANY};
 use super::disk::DiskCosts;
 use super::{Load, Sample, Setup, Traffic};
-use crate::measure::statistics::rounded;
+use crate::measure::statistics::{rounded, upper_median};
 use understudy_forecast::scenario::{Costs, PerUnit};
 use understudy_forecast::{Forecast, Scenario};
 
 const ROUNDS: usize = 3;
 const STEPS: usize = 20_000;
-/// The weight, relative to one equation, that pulls each cost towards its default where the loads do not determine it.
-const INERTIA: f64 = 0.002;
+/// The weight, relative to one equation, that pulls the costs towards the proportions of their defaults. A server that has time
+/// to spare handles fewer messages in each iteration, so CPU times alone hardly separate the two.
+const INERTIA: f64 = 0.03;
 /// The lower bound of a cost.
 const COST_MIN: f64 = 0.05;
 /// A trial wake-up latency, used to count the wake-ups on a request's path.
@@ -108,7 +109,13 @@ fn solve(rows: &[PerUnit], times: &[f64], start: &PerUnit) -> PerUnit {
         .iter()
         .map(|time| 1.0 / time.max(1.0).powi(2))
         .collect();
-    let mut costs = *start;
+    let ratios = rows
+        .iter()
+        .zip(times)
+        .map(|(row, time)| time / dot(row, start));
+    let speed = upper_median(ratios);
+    let start = start.map(|cost| (cost * speed).max(COST_MIN));
+    let mut costs = start;
     for step in 0..STEPS {
         let i = step % costs.len();
         let inertia = INERTIA / start[i].powi(2);

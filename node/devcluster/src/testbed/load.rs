@@ -18,6 +18,8 @@ pub struct Load {
     pub reads: f64,
     pub operations: u32,
     pub value_bytes: u32,
+    /// True if the load starts only after the log has reached its limit. Otherwise it ends before that.
+    pub full_log: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,6 +54,7 @@ impl Default for Load {
             reads: 1.0,
             operations: 1,
             value_bytes: 256,
+            full_log: false,
         }
     }
 }
@@ -63,7 +66,13 @@ impl Load {
 
     pub fn namespace(&self) -> String {
         let traffic = format!("{:?}", self.traffic).to_lowercase();
-        format!("{traffic}-{}-{}", self.mode(), self.value_bytes)
+        let age = if self.full_log { "-full" } else { "" };
+        format!("{traffic}-{}-{}{age}", self.mode(), self.value_bytes)
+    }
+
+    /// Returns the approximate size of the log records of one transaction. A record has the old and the new value.
+    pub(super) fn logged_bytes(&self) -> f64 {
+        (1.0 - self.reads) * f64::from(self.operations * (2 * self.value_bytes + 80))
     }
 
     /// Returns the sites of the namespace, with that of the primaries first.
@@ -87,6 +96,7 @@ impl Load {
             reads,
             operations,
             value_bytes,
+            full_log,
             ..
         } = self;
         let Setup {
@@ -119,7 +129,7 @@ impl Load {
             "[site.a]\nclients = {clients}\n[site.b]\nclients = 0\n[site.c]\nclients = 0
             [link.lan]\nlatency_ms = 0\nmbit = 100_000
             [link.wan]\nlatency_ms = {latency_ms:.4}\nmbit = 100_000
-            [server]\ncores = 1\nshares_machine = \"{sharing}\"
+            [server]\ncores = 1\nshares_machine = \"{sharing}\"\nfull_logs = {full_log}
             [load]\n{pace}\n{traffic}\nobjects = {OBJECTS}\nshards = {shards}
             [replication]\nalgorithm = \"{}\"\nprimaries = \"{}\"
             [run]\ntransactions = {}

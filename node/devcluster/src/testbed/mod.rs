@@ -33,6 +33,10 @@ use understudy_proto::v1::namespace_policy::Mode;
 
 /// The sites of the nodes. The clients are at the first.
 pub const SITES: [&str; 3] = ["a", "b", "c"];
+/// A namespace keeps 1 GiB of log, and trimming it takes CPU time. A measurement must lie wholly before or after that point.
+const YOUNG_BYTES_MAX: f64 = 0.4e9;
+const FULL_BYTES_MIN: f64 = 1.3e9;
+const FILL_STEP: Duration = Duration::from_secs(5);
 /// The servers have finished their background work when they use less than `BUSY_MAX` of such an interval.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(200);
 const SETTLE_INTERVALS_MAX: u32 = 50;
@@ -51,6 +55,8 @@ pub struct Testbed {
     pub network: Option<PathBuf>,
     /// The only namespace. Others would add idle work.
     namespace: Option<String>,
+    /// The approximate size of all records that the namespace has logged.
+    logged_bytes: f64,
 }
 
 /// One measurement of a load.
@@ -85,6 +91,7 @@ impl Testbed {
             nodes,
             network: None,
             namespace: None,
+            logged_bytes: 0.0,
         })
     }
 
@@ -96,11 +103,24 @@ impl Testbed {
         seed: u64,
     ) -> anyhow::Result<Sample> {
         let namespace = load.namespace();
-        if self.namespace.as_ref() != Some(&namespace) {
+        let is_old = !load.full_log && self.logged_bytes > YOUNG_BYTES_MAX;
+        if is_old || self.namespace.as_ref() != Some(&namespace) {
             self.prepare(load)
                 .await
                 .with_context(|| format!("cannot create namespace {namespace}"))?;
         }
+        while load.full_log && self.logged_bytes < FULL_BYTES_MIN {
+            let writes = Load {
+                reads: 0.0,
+                per_second: None,
+                ..load
+            };
+            self.run(writes, FILL_STEP, seed).await?;
+        }
+        self.run(load, length, seed).await
+    }
+
+    async fn run(&mut self, load: Load, length: Duration, seed: u64) -> anyhow::Result<Sample> {
         let clients = Clients {
             load,
             seed,
@@ -109,7 +129,9 @@ impl Testbed {
             servers: self.nodes.clone(),
             processors: self.setup.processors,
         };
-        clients.run(self.network.clone()).await
+        let sample = clients.run(self.network.clone()).await?;
+        self.logged_bytes += sample.per_second * length.as_secs_f64() * load.logged_bytes();
+        Ok(sample)
     }
 
     /// Replaces the namespace with that of the load, and creates its objects.
@@ -150,7 +172,7 @@ impl Testbed {
             )
             .await?;
         }
-        self.namespace = Some(name);
+        (self.namespace, self.logged_bytes) = (Some(name), 0.0);
         self.settle().await
     }
 

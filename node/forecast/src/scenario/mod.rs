@@ -79,6 +79,8 @@ pub struct ServerSpec {
     pub shares_machine: MachineSharing,
     /// Objects that fit into memory; the others are read from the store.
     pub cache_objects: Option<u64>,
+    /// True if the logs have reached their limit, so that each new record displaces an old one.
+    pub full_logs: bool,
 }
 
 /// The processes that share one machine.

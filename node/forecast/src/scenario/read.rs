@@ -214,6 +214,7 @@ fn server(table: Section<'_, '_>) -> ServerSpec {
     let server = ServerSpec {
         cores: table.count("cores", 1..=1_024, 2),
         shares_machine: table.choice("shares_machine", SHARES, MachineSharing::None),
+        full_logs: table.flag("full_logs", true),
         cache_objects: table.optional_count("cache_objects", 0..=OBJECTS_MAX),
     };
     table.finish();

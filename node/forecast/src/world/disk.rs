@@ -30,7 +30,7 @@ const BACKGROUND_DELAY: u64 = BACKGROUND_MAX_MS * 1_000_000;
 /// to three times the size of its record.
 const REWRITES: u64 = 2;
 /// The background thread starts when it has a `BURST` of work, and may lose its core after each `PIECE` of it.
-const BURST: u64 = 5_000_000;
+const BURST: u64 = 10_000_000;
 const PIECE: u64 = 100_000;
 
 /// The writer's next action in a round. It sleeps between them.
@@ -278,7 +278,7 @@ impl<A: Algorithm> World<'_, A> {
         disk.deferred += cpu;
         disk.deferred_total += cpu;
         // The first bursts are shorter, so that a short run includes nearly all background work.
-        let burst = (disk.deferred_total / 8).clamp(PIECE, BURST);
+        let burst = (disk.deferred_total / 6).clamp(PIECE, BURST);
         if disk.deferred >= burst && !std::mem::replace(&mut disk.is_draining, true) {
             self.machines.wake_helper(server, Work::Background(server));
         }

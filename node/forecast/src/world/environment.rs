@@ -27,6 +27,7 @@ pub struct Environment {
     /// `None`: everything is in memory.
     pub caches: Option<Vec<Cache>>,
     pub misses: u64,
+    pub has_full_logs: bool,
     pub propagation: Propagation,
     pub conflicts: u64,
 }
@@ -70,6 +71,7 @@ impl Environment {
                 (0..scenario.servers()).map(each).collect()
             }),
             misses: 0,
+            has_full_logs: scenario.server.full_logs,
             propagation: Propagation::new(&placement),
             placement,
             conflicts: 0,

@@ -13,6 +13,8 @@ use std::rc::Rc;
 
 /// The share of a write's CPU time that a node spends outside its data threads, mostly in moving the write into RocksDB.
 const BACKGROUND_SHARE: f64 = 0.6;
+/// The cost of trimming a record from a full log and of compacting it away, as a share of `record_us`.
+const TRIM_RECORDS: f64 = 0.8;
 
 /// An algorithm's handle to the current server and step.
 #[derive(Debug)]
@@ -211,7 +213,9 @@ impl<M> StepContext<'_, M> {
             costs.charge(Unit::Record, volume.rows as f64 / 3.0) + costs.charge_bytes(volume.bytes);
         let later = (cpu as f64 * BACKGROUND_SHARE) as u64;
         self.output.cpu[part as usize] += cpu - later;
-        self.output.background_cpu += later;
+        let trimmed = u64::from(self.environment.has_full_logs) * volume.updates;
+        self.output.background_cpu +=
+            later + costs.charge(Unit::Record, TRIM_RECORDS * trimmed as f64);
         self.output.io_wait += volume.updates * costs.write;
         self.output.writes.push(number);
         self.output.written_bytes += volume.bytes;
