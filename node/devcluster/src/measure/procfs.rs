@@ -23,19 +23,36 @@ pub fn cpu_time_of_threads(
     pids: &[u32],
     is_selected: impl Fn(&str) -> bool,
 ) -> anyhow::Result<Duration> {
+    let total = sum_of_threads(pids, "stat", |stat| match is_selected(name(stat)?) {
+        true => ticks(stat, 2),
+        false => Some(0),
+    })?;
+    Ok(Duration::from_millis(total * TICK_MS))
+}
+
+/// Returns how often the running threads of the processes have gone to sleep.
+pub fn sleeps(pids: &[u32]) -> anyhow::Result<u64> {
+    sum_of_threads(pids, "status", |text| {
+        field(text, "voluntary_ctxt_switches:")
+    })
+}
+
+fn sum_of_threads(
+    pids: &[u32],
+    file: &str,
+    parse: impl Fn(&str) -> Option<u64>,
+) -> anyhow::Result<u64> {
     let mut total = 0;
     for pid in pids {
         let path = format!("/proc/{pid}/task");
         let threads = std::fs::read_dir(&path).with_context(|| format!("cannot read {path}"))?;
         // A thread may exit at any moment.
-        let stats = threads.flatten().map(|thread| thread.path().join("stat"));
-        for stat in stats.flat_map(std::fs::read_to_string) {
-            if name(&stat).is_some_and(&is_selected) {
-                total += ticks(&stat, 2).with_context(|| format!("cannot parse {path}/*/stat"))?;
-            }
+        let files = threads.flatten().map(|thread| thread.path().join(file));
+        for text in files.flat_map(std::fs::read_to_string) {
+            total += parse(&text).with_context(|| format!("cannot parse {path}/*/{file}"))?;
         }
     }
-    Ok(Duration::from_millis(total * TICK_MS))
+    Ok(total)
 }
 
 /// Returns the time for which a processor has had nothing to run.
@@ -139,6 +156,8 @@ mod tests {
     fn the_current_process_can_be_measured() {
         let pid = std::process::id();
         assert!(cpu_time(&[pid]).is_ok());
+        std::thread::sleep(Duration::from_millis(1));
+        assert!(sleeps(&[pid]).unwrap() > 0);
         assert!(cpu_time_of_threads(&[pid], |_| true).is_ok());
         assert!(cpu_time_of_threads(&[pid], |_| false).unwrap().is_zero());
         let (all, anon) = (rss(pid).unwrap(), rss_anon(pid).unwrap());

@@ -116,12 +116,13 @@ impl Clients {
             }
         }
         let own = [std::process::id()];
-        let cpu_times = async || {
+        let counters = async || {
             let clients = procfs::cpu_time_of_threads(&own, |name| name == THREAD)?;
             let idle = procfs::idle_time(self.processors.servers)?;
-            Ok([idle, clients, procfs::cpu_time(&self.servers)?])
+            let times = [idle, clients, procfs::cpu_time(&self.servers)?];
+            Ok((times, procfs::sleeps(&self.servers)?))
         };
-        let (_, (before, after)) = drive(workers, window, cpu_times).await?;
+        let (_, ((before, slept), (after, sleeps))) = drive(workers, window, counters).await?;
         let Times { reads, updates } = &*times.lock();
         let all = Latencies::merge([reads, updates]);
         // A disk can stall for longer than a short measurement.
@@ -139,6 +140,7 @@ impl Clients {
             // The nodes' time lacks the kernel's threads, and the processor's time lacks most of each wake-up from idle.
             server_us: busy_us.max(nodes_us),
             client_us,
+            wake_ups: sleeps.saturating_sub(slept) as f64 / count as f64,
         })
     }
 }

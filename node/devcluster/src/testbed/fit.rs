@@ -13,8 +13,8 @@ use understudy_forecast::{Forecast, Scenario};
 
 const ROUNDS: usize = 3;
 const STEPS: usize = 20_000;
-/// The weight, relative to one equation, that pulls the costs towards the proportions of their defaults. A server that has time
-/// to spare handles fewer messages in each iteration, so CPU times alone hardly separate the two.
+/// The weight, relative to one equation, that pulls the costs towards the proportions of their defaults. The loads hardly
+/// separate some of the costs.
 const INERTIA: f64 = 0.03;
 /// The lower bound of a cost.
 const COST_MIN: f64 = 0.05;
@@ -46,7 +46,11 @@ pub fn fit(
             .iter()
             .map(|(load, _)| forecast(setup, load, &costs));
         let forecasts = forecasts.collect::<anyhow::Result<Vec<Forecast>>>()?;
-        rows = forecasts.iter().map(|it| it.work).collect();
+        rows = measured
+            .iter()
+            .zip(&forecasts)
+            .map(|(measured, it)| work(measured, it))
+            .collect();
         costs.client_us =
             rounded((costs.client_us + client_error_us(measured, &forecasts)).max(COST_MIN));
         costs = costs.with_units(solve(&rows, &times, &start).map(rounded));
@@ -61,6 +65,17 @@ pub fn fit(
             explained_us: dot(row, &costs.of_units()),
         });
     Ok((costs, fitted.collect()))
+}
+
+/// Returns the work of one transaction. A forecast with too cheap messages would fill the spare time with more wake-ups, and so
+/// confirm itself. Reads involve only a data thread, so their wake-ups are taken from the measurement.
+fn work((load, sample): &(Load, Sample), forecast: &Forecast) -> PerUnit {
+    let mut work = forecast.work;
+    if load.reads == 1.0 && load.traffic == Traffic::Direct {
+        let [turns, ..] = &mut work;
+        *turns = sample.wake_ups;
+    }
+    work
 }
 
 /// Returns by how much the library's CPU time for a small transaction exceeds the forecast.
@@ -164,6 +179,7 @@ mod tests {
                 per_second: forecast.transactions_per_s,
                 server_us: forecast.cpu_us.values().sum::<f64>() - forecast.cpu_us["clients"],
                 client_us: forecast.cpu_us["clients"],
+                wake_ups: forecast.work[0],
                 ..Sample::default()
             };
             (load, sample)

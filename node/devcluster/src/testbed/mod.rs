@@ -70,6 +70,8 @@ pub struct Sample {
     /// The CPU time for each transaction. That of the servers includes the kernel's work for them.
     pub server_us: f64,
     pub client_us: f64,
+    /// How often a thread of the nodes woke up for each transaction.
+    pub wake_ups: f64,
 }
 
 impl Testbed {

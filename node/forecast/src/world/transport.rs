@@ -15,6 +15,9 @@ use crate::scenario::Protocol;
 use crate::transaction::Transaction;
 use std::rc::Rc;
 
+/// Sending or receiving this many bytes takes as much CPU time as storing one.
+const SENT_PER_STORED: u64 = 3;
+
 /// A message in transit.
 #[derive(Debug)]
 pub(super) enum Frame<M> {
@@ -151,7 +154,7 @@ impl<A: Algorithm> World<'_, A> {
             _ if self.scenario.load.protocol == Protocol::Http => costs.charge(Unit::Http, 0.5),
             _ => 0,
         };
-        costs.charge(Unit::Message, 0.5) + costs.charge_bytes(bytes) + extra
+        costs.charge(Unit::Message, 0.5) + costs.charge_bytes(bytes / SENT_PER_STORED) + extra
     }
 
     pub(super) fn finish_job(&mut self, job: Job<A::Message>) {
