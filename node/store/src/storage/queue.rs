@@ -3,8 +3,8 @@
 //! The batches are written in *rounds* (group commits), and a sync costs about the same for any size. A batch is
 //! *awaited* if a client waits for it. Background batches are delayed, so that they can share the sync of an awaited
 //! batch. With many clients, a round also lingers, so that the clients of the last round can send their next requests.
-//! The lingering ends one sync's duration after the last round, and after 5 ms at most. The rule is the same on every disk, so
-//! that a faster disk never gives a slower node.
+//! The lingering ends one sync's duration after the last round, and after 5 ms at most. The rule is the same on every disk, because
+//! a threshold would make a node slower on a disk just below it.
 //!
 //! The writer thread writes one round at a time. A *submitter*, a thread that queues batches, never waits for it.
 //!
