@@ -3,25 +3,21 @@
 use understudy_forecast::{Forecast, Scenario};
 
 const BENCHMARKS: &str = include_str!("../../../docs/internals/benchmarks.md");
-/// Has the results of `understudy-jepsen fidelity` on the machine that the default costs describe.
+/// Has the throughput of the machine that the default costs describe.
 const FORECASTS: &str = include_str!("../../../docs/operate/forecast.md");
 const ERROR_MAX: f64 = 0.25;
 
-/// Forecasts 64 clients without a pause at the first of three sites, whose servers share one processor.
-fn forecast(
-    algorithm: &str,
-    primaries: &str,
-    delay_ms: u64,
-    load: &str,
-    full_logs: bool,
-) -> Forecast {
+/// Forecasts a load of `understudy bench costs`: clients without a pause, and three servers that share one processor.
+fn forecast(algorithm: &str, primaries: &str, clients: u64, load: &str) -> Forecast {
     let text = format!(
-        "[site.a]\nclients = 64\n[site.b]\nclients = 0\n[site.c]\nclients = 0
+        "[site.a]\nclients = {clients}\n[site.b]\nclients = 0\n[site.c]\nclients = 0
         [link.lan]\nlatency_ms = 0\nmbit = 100_000
-        [link.wan]\nlatency_ms = {delay_ms}\nmbit = 100_000
-        [server]\ncores = 1\nshares_machine = \"servers\"\nfull_logs = {full_logs}
+        [link.wan]\nlatency_ms = 0\nmbit = 100_000
+        [server]\ncores = 1\nshares_machine = \"servers\"\nfull_logs = false
         [load]\nevery_ms = 0\n{load}
-        [replication]\nalgorithm = \"{algorithm}\"\nprimaries = \"{primaries}\""
+        [replication]\nalgorithm = \"{algorithm}\"\nprimaries = \"{primaries}\"
+        [run]\ntransactions = {}",
+        (2_000 / clients).max(60)
     );
     let scenarios = Scenario::read("a benchmark", &text);
     scenarios.unwrap_or_else(|errors| panic!("{errors}"))[0].sample()
@@ -36,27 +32,33 @@ fn measured(page: &str, after: &str, cell: &str) -> f64 {
 }
 
 #[test]
-fn the_default_costs_reproduce_the_measured_peaks() {
+fn the_default_costs_reproduce_the_measured_throughput() {
+    let (puts, http) = ("reads = 0", "reads = 0\nprotocol = \"http\"");
     let transfers = "reads = 0\noperations = 2\ncounters = true\nacross_shards = 1";
     let rows = [
-        ("gRPC", "lazy", "a", 0, "reads = 0.5"),
-        ("full log", "lazy", "a", 0, "reads = 0.5"),
-        ("gRPC", "in_sync", "a", 0, "reads = 0.5"),
-        ("gRPC", "in_sync", "a", 5, "reads = 0.5"),
+        ("reads, 96 clients", "lazy", "a", 96, "reads = 1"),
+        ("`lazy` puts, one client", "lazy", "a", 1, puts),
+        ("`lazy` puts, 96 clients", "lazy", "a", 96, puts),
+        ("`in_sync` puts, one client", "in_sync", "a", 1, puts),
+        ("`in_sync` puts, 96 clients", "in_sync", "a", 96, puts),
         (
-            "HTTP",
-            "in_sync",
+            "forwarded `lazy` puts over HTTP, 96 clients",
+            "lazy",
             "b",
-            0,
-            "reads = 0.5\nprotocol = \"http\"",
+            96,
+            http,
         ),
-        ("transfers", "in_sync", "spread", 0, transfers),
+        (
+            "transfers across shards, 96 clients",
+            "in_sync",
+            "spread",
+            96,
+            transfers,
+        ),
     ];
-    for (requests, algorithm, primaries, delay_ms, load) in rows {
-        let row = format!("{requests} | `{algorithm}` | {delay_ms} | peak");
-        let measured = measured(FORECASTS, "## How well forecasts fit", &row);
-        let forecast = forecast(algorithm, primaries, delay_ms, load, requests == "full log")
-            .transactions_per_s;
+    for (row, algorithm, primaries, clients, load) in rows {
+        let measured = measured(FORECASTS, "## The default costs", row);
+        let forecast = forecast(algorithm, primaries, clients, load).transactions_per_s;
         assert!(
             (forecast - measured).abs() <= ERROR_MAX * measured,
             "{row}: {forecast:.0} instead of {measured}; the default costs in src/scenario/read.rs are out of date"
@@ -66,7 +68,7 @@ fn the_default_costs_reproduce_the_measured_peaks() {
 
 #[test]
 fn a_put_sends_as_many_bytes_as_in_the_benchmarks() {
-    let forecast = forecast("lazy", "a", 0, "reads = 0", false);
+    let forecast = forecast("lazy", "a", 64, "reads = 0");
     let per_replica =
         forecast.traffic.between_servers.bytes_per_s / forecast.transactions_per_s / 2.0;
     let measured = measured(BENCHMARKS, "bytes are sent and written per put", "sent");

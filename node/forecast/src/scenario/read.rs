@@ -221,25 +221,25 @@ fn server(table: Section<'_, '_>) -> ServerSpec {
     server
 }
 
-/// The defaults are the output of `understudy bench costs`. `tests/benchmarks.rs` checks them against other measurements.
+/// The defaults are the output of `understudy bench costs`. `tests/benchmarks.rs` checks that they still fit the model.
 fn costs(table: Section<'_, '_>) -> Costs {
     let us = 0.0..=1_000_000.0;
     let ms = 0.0..=60_000.0;
     let costs = Costs {
-        turn_us: table.number("turn_us", us.clone(), 15.0),
-        wake_us: table.number("wake_us", us.clone(), 2.0),
-        message_us: table.number("message_us", us.clone(), 7.5),
-        http_us: table.number("http_us", us.clone(), 4.5),
-        item_us: table.number("item_us", us.clone(), 1.6),
-        operation_us: table.number("operation_us", us.clone(), 0.1),
-        record_us: table.number("record_us", us.clone(), 3.4),
-        commit_us: table.number("commit_us", us.clone(), 12.0),
-        byte_ns: table.number("byte_ns", us.clone(), 2.3),
-        client_us: table.number("client_us", us.clone(), 11.0),
-        sync_ms: table.number("sync_ms", ms.clone(), 0.11),
-        sync_cpu_us: table.number("sync_cpu_us", us, 52.0),
-        disk_mbyte: table.number("disk_mbyte", 0.001..=1_000_000.0, 2000.0),
-        read_ms: table.number("read_ms", ms.clone(), 0.07),
+        turn_us: table.number("turn_us", us.clone(), 17.4),
+        wake_us: table.number("wake_us", us.clone(), 5.83),
+        message_us: table.number("message_us", us.clone(), 7.9),
+        http_us: table.number("http_us", us.clone(), 0.796),
+        item_us: table.number("item_us", us.clone(), 0.436),
+        operation_us: table.number("operation_us", us.clone(), 0.103),
+        record_us: table.number("record_us", us.clone(), 2.71),
+        commit_us: table.number("commit_us", us.clone(), 6.31),
+        byte_ns: table.number("byte_ns", us.clone(), 1.92),
+        client_us: table.number("client_us", us.clone(), 8.9),
+        sync_ms: table.number("sync_ms", ms.clone(), 0.0868),
+        sync_cpu_us: table.number("sync_cpu_us", us, 32.8),
+        disk_mbyte: table.number("disk_mbyte", 0.001..=1_000_000.0, 2130.0),
+        read_ms: table.number("read_ms", ms.clone(), 0.0448),
         write_ms: table.number("write_ms", ms, 0.0),
     };
     table.finish();
