@@ -307,7 +307,7 @@ impl Advice {
             ),
             false => (
                 format!("{why}; the model lacks {}", lacks.join("; ")),
-                "run this again without that traffic, or save the model with --scenario and adjust it for `understudy forecast`",
+                "run this again without that traffic, or save the model with --scenario and adjust it for a forecast",
             ),
         };
         let what = "the forecast of the present set-up is off, so nothing is advised";
