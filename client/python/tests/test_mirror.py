@@ -94,10 +94,10 @@ def test_a_copy_equals_a_scan_after_random_writes_and_resumptions(cluster, conne
                 events = shop.mirror("k/", Cursor.parse(str(event.cursor)))
         for _ in range(100):
             write_randomly(writer, keys, rng)
-        # Objects may still expire, so the scan counts only if no log has grown meanwhile.
-        end = None
-        while end != (end := writer.cursor()):
-            expected = {stored.key: stored for stored in writer.scan("k/")}
+        # The copy may pass `end` in one shard while it catches up in another, so nothing may expire later.
+        while any(stored.ttl is not None and stored.ttl.total_seconds() < 1 for stored in writer.scan("k/")):
+            time.sleep(0.01)
+        end, expected = writer.cursor(), {stored.key: stored for stored in writer.scan("k/")}
         while any(event.cursor.position(shard) < end.position(shard) for shard in range(3)):
             apply_event(copy, event := next(events))
         assert copy == expected

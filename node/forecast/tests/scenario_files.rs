@@ -140,6 +140,7 @@ fn overload_is_reported_with_the_sustainable_throughput() {
     let text = "[site.a]\nservers = 3\nclients = 100
         [load]\nevery_ms = 2\narrivals = \"open\"\nreads = 0
         [replication]\nprimaries = \"a\"
+        [costs]\nrecord_us = 15
         [want]\nupdate_p99_ms = 100
         [run]\ntransactions = 200";
     let scenarios = Scenario::read("test", text).unwrap_or_else(|errors| panic!("{errors}"));
