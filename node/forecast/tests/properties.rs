@@ -282,6 +282,37 @@ fn the_throughput_under_overload_fits_all_resources() {
     });
 }
 
+/// Forecasts `in_sync` updates of three servers on one machine with one core.
+fn on_one_machine(rest: &str) -> Forecast {
+    let text = format!(
+        "site.a = {{ servers = 3, clients = 4 }}\nreplication.algorithm = \"in_sync\"\nload.reads = 0
+        server = {{ cores = 1, shares_machine = \"servers\" }}\n{rest}"
+    );
+    Scenario::read("one machine", &text).unwrap()[0].forecast()
+}
+
+#[test]
+fn a_shared_disk_is_busy_with_the_bytes_of_all_its_servers() {
+    let forecast =
+        on_one_machine("load.every_ms = 0\nload.value_bytes = 10_000\ncosts.disk_mbyte = 10");
+    let busiest = forecast.busiest();
+    assert!(
+        busiest.name.starts_with("disk") && busiest.busy > 0.9,
+        "{busiest:?}"
+    );
+}
+
+#[test]
+fn background_work_counts_towards_an_overload() {
+    // An update takes 7.4 times `record_us`, so the limit is 135 a second.
+    let forecast = on_one_machine("load.updates_per_s = 180\ncosts.record_us = 1_000");
+    assert!(
+        forecast.overloaded.is_some() && forecast.transactions_per_s < 150.0,
+        "{}",
+        forecast.transactions_per_s
+    );
+}
+
 /// Returns whether no mean response time has grown by more than it takes to pass a request and its response to another thread,
 /// at the server and at the client. A machine with more cores has more threads.
 fn only_wakes_threads(before: &Forecast, after: &Forecast) -> bool {

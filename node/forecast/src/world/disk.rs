@@ -141,6 +141,11 @@ impl Disk {
         self.load >= LOADED_BATCHES * LOAD_ROUNDS
     }
 
+    /// Returns whether the background thread is so far behind that it holds up new writes.
+    pub fn is_behind(&self) -> bool {
+        self.deferred > 4 * BURST
+    }
+
     fn record_load(&mut self, writes: usize, now: u64) {
         self.load -= self.load.div_ceil(LOAD_ROUNDS);
         self.load += writes.min(2 * LOADED_BATCHES);
@@ -344,12 +349,10 @@ impl<A: Algorithm> World<'_, A> {
 
     /// Takes a round, and returns the time until its bytes are written.
     fn write_round(&mut self, server: Server) -> u64 {
-        let (now, costs) = (self.environment.now, &self.environment.costs);
+        let costs = &self.environment.costs;
         let bytes = self.machines.disks[server.0].take_round(costs.round_bytes());
         let (write, rewrite) = (costs.of_writing(bytes), costs.of_writing(REWRITES * bytes));
-        let free_at = self.machines.disk_free_at(server);
-        let queued = free_at.saturating_sub(now);
-        *free_at = now + queued + write + rewrite;
+        let queued = self.machines.occupy_disk(server, write + rewrite);
         let disk = &mut self.machines.disks[server.0];
         // The rewrites overlap with the sync's fixed time.
         disk.busy += write + rewrite.max(costs.sync);

@@ -121,6 +121,7 @@ struct Machine {
     busy: u64,
     /// The time at which the disk, whose bandwidth all servers of the machine share, has written everything.
     disk_free_at: u64,
+    disk_busy: u64,
 }
 
 impl<M> Thread<M> {
@@ -163,6 +164,7 @@ impl<M> Machines<M> {
         let machine = |number| Machine {
             cores: Cores::new(number, cores),
             disk_free_at: 0,
+            disk_busy: 0,
             busy: 0,
         };
         let of_clients = match sharing {
@@ -418,9 +420,14 @@ impl<M> Machines<M> {
         job.map(Task::Message)
     }
 
-    pub fn disk_free_at(&mut self, server: Server) -> &mut u64 {
+    /// Occupies the bandwidth of the server's disk. Returns the time until earlier writes have ended.
+    pub fn occupy_disk(&mut self, server: Server, length: u64) -> u64 {
         let machine = self.machine_of(server);
-        &mut self.machines[machine].disk_free_at
+        let machine = &mut self.machines[machine];
+        let queued = machine.disk_free_at.saturating_sub(self.now);
+        machine.disk_free_at = self.now + queued + length;
+        machine.disk_busy += length;
+        queued
     }
 
     /// Wakes a server's writer or background thread.
@@ -451,7 +458,7 @@ impl<M> Machines<M> {
         }
         self.machines
             .iter_mut()
-            .for_each(|machine| machine.busy = 0);
+            .for_each(|machine| (machine.busy, machine.disk_busy) = (0, 0));
         self.disks.iter_mut().for_each(|disk| disk.busy = 0);
     }
 
@@ -487,9 +494,12 @@ impl<M> Machines<M> {
         busiest.expect("there is a thread")
     }
 
+    /// A disk is busy with the syncs of one server, or with the bytes of all servers of its machine.
     pub fn busiest_disk(&self) -> (Server, u64) {
         let disks = self.disks.iter().enumerate();
-        let disks = disks.map(|(server, disk)| (Server(server), disk.busy));
+        let shared = |server| self.machines[self.machine_of(server)].disk_busy;
+        let disks =
+            disks.map(|(server, disk)| (Server(server), disk.busy.max(shared(Server(server)))));
         disks
             .max_by_key(|(_, busy)| *busy)
             .expect("there is a disk")

@@ -411,6 +411,9 @@ impl<'s, A: Algorithm> World<'s, A> {
             let updates = self.scenario.replication.updates;
             handle_input(&mut self.algorithm, input, updates, &mut ctx);
         }
+        if self.machines.disks[at.0].is_behind() {
+            output.cpu[Component::Store as usize] += std::mem::take(&mut output.background_cpu);
+        }
         let duration = output.duration();
         self.machines.charge_thread(
             number,

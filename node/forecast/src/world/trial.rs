@@ -156,8 +156,12 @@ impl<A: Algorithm> World<'_, A> {
         let busiest = self.resources().swap_remove(0);
         let is_saturated = busiest.busy >= RELAXED;
         let resource = named.or(is_saturated.then_some(busiest.name));
+        let unnamed = match self.scenario.replication.transactions {
+            true => "locks or replication",
+            false => "replication",
+        };
         Some(Overload {
-            resource: resource.unwrap_or_else(|| "replication".to_string()),
+            resource: resource.unwrap_or_else(|| unnamed.to_string()),
             transactions_per_s: served * sent as f64 * 1e9 / length as f64,
         })
     }
