@@ -35,6 +35,8 @@ async fn expired_request_never_runs_again() {
     let (first, last) = (ids[0], ids[ids.len() - 1]);
     wait_until_forgotten(&orders, first).await;
     check(&orders, first, last).await;
+    // A lazy primary acknowledges writes before its secondary has them. The secondary gets them in order.
+    orders.put("barrier", "").copies(1).await.unwrap();
     let nodes = serving::names(&cluster, MemberRole::Node);
     for node in &nodes {
         cluster.kill(node).await.unwrap();
