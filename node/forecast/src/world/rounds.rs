@@ -11,7 +11,7 @@ use super::transport::Frame;
 use super::{Algorithm, Server, World};
 use crate::defaults::{ROUND_BATCHES_ENOUGH, ROUND_WAIT_MAX_MS};
 
-/// What the threads of a server have queued.
+/// The messages and writes that the threads of a server have queued.
 #[derive(Default, Debug)]
 pub(super) struct Round {
     /// The servers for which messages are queued.

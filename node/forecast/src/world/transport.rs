@@ -1,7 +1,7 @@
 //! A message's path: the sender encodes it, a link transmits it, and the receiver decodes it.
 //!
-//! Each end at a server costs half of `message_us` in CPU time, on the data thread that serves the connection. Clients
-//! on their own machines cost no CPU time.
+//! Each end at a server costs half of `message_us` in CPU time, on the data thread that serves the connection. HTTP and
+//! the messages of a batch add their own costs. Clients cost CPU time only if they share a machine.
 
 use super::Algorithm;
 use super::cores::CoreSlot;
