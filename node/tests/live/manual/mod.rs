@@ -43,7 +43,7 @@ async fn running_machines_are_upgraded_and_replaced_as_the_manual_says() {
     let mut machines = Machines::three().await;
     // This cluster already runs the new version, and refuses a cap below its level. `make upgrade` runs old versions.
     let cap = format!("--feature-level-max {}", machines.newest_feature_level());
-    machines.substitute("--feature-level-max 10", cap);
+    machines.substitute("--feature-level-max 16", cap);
     machines.follow(parts[0]).await;
     for part in &parts[1..3] {
         for machine in 1..=3 {
