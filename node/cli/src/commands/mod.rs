@@ -56,6 +56,7 @@ mod namespace_sizes;
 mod naming;
 mod orphans;
 mod output;
+mod overview;
 mod path_args;
 mod pid1;
 mod program_file;
@@ -92,17 +93,14 @@ use std::io::Write;
 use std::process::ExitCode;
 use understudy_runtime::config::{ManagerConfig, NodeConfig};
 
-/// A replicated key-value store for data that must not get lost silently and changes that must not run twice.
-///
-/// Client commands connect to http://127.0.0.1:7420, unless --endpoints or UNDERSTUDY_ENDPOINTS names other servers. Exit status: 0 done, 1
-/// failed, 2 wrong usage, 3 not found, 4 a condition was not met, 5 unavailable, 6 outcome unknown (repeat with the same --request-id).
-/// Servers have other exit statuses, which `understudy node --help` lists.
+/// A replicated key-value store in which no write vanishes silently, and no retry runs twice
 #[derive(Debug, Parser)]
 #[command(
     name = "understudy",
     version = version::version(),
     propagate_version = true,
-    max_term_width = 100
+    max_term_width = 100,
+    after_help = include_str!("help/understudy.txt")
 )]
 pub struct Cli {
     #[command(subcommand)]
@@ -231,7 +229,7 @@ enum Verb {
 
 /// Parses the arguments, runs the command and reports errors. `commit` is shown by `--version`.
 pub fn main(commit: &str) -> ExitCode {
-    let command = command().long_version(version::long_version(commit));
+    let command = overview::with_groups(command()).long_version(version::long_version(commit));
     let matches = path_args::expanding_home(command).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let Some(status) = pid1::run_as_init() {

@@ -106,6 +106,9 @@ impl Mode {
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Policy")]
 struct PolicyFlags {
+    /// Allow transactions across shards. Needs the mode in_sync, and cannot be turned off again
+    #[arg(long)]
+    transactions: bool,
     /// The number of replicas of each shard, including the primary: 1 to 7 [default: 3]
     #[arg(long, value_name = "NUMBER")]
     copies: Option<u32>,
@@ -140,9 +143,6 @@ struct PolicyFlags {
     /// While true, objects are kept although their time to live is over [default: false]
     #[arg(long, value_name = "BOOL")]
     pause_expiry: Option<bool>,
-    /// Allow transactions across shards. Needs the mode in_sync, and cannot be turned off again
-    #[arg(long)]
-    transactions: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
