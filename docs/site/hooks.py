@@ -1,7 +1,7 @@
 """Adapts the manual, which is written for reading in the repository, to MkDocs.
 
 The navigation follows the lists of the index. A file outside docs/ that a page links to becomes part of the
-site, below repository/.
+site, below repository/. The site also gets the forwarding pages of moved.py.
 """
 
 import posixpath
@@ -14,11 +14,12 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
+from moved import FENCED, forwarding_pages
+
 DOCS = Path(__file__).resolve().parent.parent
 ROOT = DOCS.parent
 OUTSIDE = "repository"
 LINK = re.compile(r"\[([^\]]*)\]\(([^):#\s]+)(#[^)\s]*)?\)")
-FENCED = re.compile(r"(^ *```.*?^ *```)", re.MULTILINE | re.DOTALL)
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -51,10 +52,12 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
             if target.is_file() and _uri(target) not in files.src_uris:
                 files.append(File.generated(config, _uri(target), abs_src_path=str(target)))
                 unread += [target] if target.suffix == ".md" else []
+    for name, text in forwarding_pages().items():
+        files.append(File.generated(config, name, content="---\nsearch: { exclude: true }\n---\n" + text))
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    source = Path(page.file.abs_src_path or "")
+    source = Path(page.file.abs_src_path or DOCS / page.file.src_uri)
 
     def relink(link: re.Match[str]) -> str:
         target = _target(source, link[2])

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds the Debian package and prints its path. node/Cargo.toml lists what is in it; manual pages and completions are made here, by the
-# program. Arguments go to `cargo deb`, such as --output DIR. See docs/operate/install.md.
+# program, and forwarding pages by docs/site/moved.py.
+# Arguments go to `cargo deb`, such as --output DIR. See docs/operate/install.md.
 #   UNDERSTUDY_BINARY=FILE bash node/packaging/deb.sh    packs this program, and builds none
 # Otherwise pgo/build.sh builds the program.
 set -euo pipefail
@@ -24,5 +25,7 @@ gzip -9n "$made"/man/*
 for shell in bash zsh fish; do
     "$program" completion "$shell" >"$made/completion.$shell"
 done
+mkdir "$made/moved"
+python3 docs/site/moved.py "$made/moved"
 
 cargo deb --package understudy-node --no-build --locked "$@"

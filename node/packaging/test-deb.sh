@@ -47,7 +47,7 @@ there "${settings[@]}" "${units[@]/#//usr/lib/systemd/system/}" /usr/share/man/m
 gone /etc/systemd/system /var/lib/understudy # nothing is enabled, and nothing ran
 # Some systems tell dpkg to leave out /usr/share/doc, so look into the package.
 dpkg-deb --contents "$package" >"$work/contents"
-for page in upgrading.md guide/quick-start.md operate/repair/disks.md reference/settings.md internals/architecture.md; do
+for page in upgrading.md repair.md errors.md guide/quick-start.md operate/repair/disks.md reference/settings.md internals/architecture.md; do
     grep -q "usr/share/doc/understudy/$page$" "$work/contents" || fail "the package lacks the manual's page $page"
 done
 bash -n "$root/usr/share/bash-completion/completions/understudy" || fail "the completion is no script"

@@ -67,7 +67,11 @@ fn pages() -> BTreeMap<PathBuf, String> {
 #[test]
 fn every_link_resolves() {
     let mut pages = pages();
-    for name in [".github/CONTRIBUTING.md", ".github/SECURITY.md"] {
+    for name in [
+        ".github/CONTRIBUTING.md",
+        ".github/SECURITY.md",
+        "docs/site/moved.md",
+    ] {
         let path = root().join(name);
         pages.insert(path.clone(), fs::read_to_string(path).unwrap());
     }
@@ -90,10 +94,11 @@ fn every_link_resolves() {
 }
 
 /// Returns whether a page only links to the new places of its content, because released alerts and messages name it.
+/// docs/site/moved.md lists all other former pages.
 fn is_forwarding_page(page: &Path) -> bool {
-    page.parent() == Some(&root().join("docs"))
-        && !page.ends_with("README.md")
-        && !page.ends_with("upgrading.md")
+    let names = "consistency metrics operating protocol repair security sizing";
+    let is_page = |name| page == root().join("docs").join(name).with_extension("md");
+    names.split(' ').any(is_page)
 }
 
 /// The commands' pages are listed in the generated table of their own README.
