@@ -3,6 +3,7 @@
 //!
 //! - `replica` dispatches each input, and switches between the roles `primary` and `secondary`. Both roles use the
 //!   state in `local`. Neither role uses the other, and `local` uses neither.
+//! - `step` defines the context that the roles pass to their functions: `local`, the environment and the effects.
 //! - `effect` defines the inputs and effects, `message` the messages between replicas, and `subscriber_call` the
 //!   requests of a distribution's subscribers.
 //! - `reads` queues reads until the replica is fresh enough. `report` has the queries that a driver makes between
@@ -23,6 +24,7 @@ mod replica;
 mod report;
 mod role;
 mod secondary;
+mod step;
 pub mod subscriber_call;
 
 pub use crate::shard::effect::{

@@ -22,13 +22,13 @@ pub fn may_have_run_before(may_have_run: bool) -> bool {
     may_have_run && !Mutant::ForgottenIdNeverRan.on()
 }
 
-// in replica.rs: if `epoch < self.local.promised()` {
+// in replica.rs: if `epoch < step.local.promised()` {
 // in replica.rs: if `message.epoch() < promised` {
 pub fn is_below_promise(is_below: bool) -> bool {
     is_below && !Mutant::SkipEpochCheck.on()
 }
 
-// in replica.rs: (AssignedRole::FormerProcess, _) => { self.become_idle(out); self.next_request = `context.now; &mut self.role, || Role::Primary(Box::new(super::primary::mutants::resumed(&self.local, context, epoch)))`;
+// in replica.rs: (AssignedRole::FormerProcess, _) => { self.become_idle(step); self.next_request = `step.now; &mut self.role, || Role::Primary(Box::new(super::primary::mutants::resumed(step, epoch)))`;
 pub fn on_primary_restart(
     now: Instant,
     role: &mut Role,

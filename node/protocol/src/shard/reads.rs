@@ -9,7 +9,8 @@
 use super::branch;
 use super::local::LocalReplica;
 use crate::object::Object;
-use crate::shard::effect::{Context, Effect, Freshness, Read};
+use crate::shard::effect::{Effect, Freshness, Read};
+use crate::shard::step::Step;
 use crate::time::{Duration, Instant};
 use bytes::Bytes;
 use understudy_proto::LogPosition;
@@ -72,56 +73,43 @@ impl WaitingReads {
     }
 
     /// Serves a read, or queues it until it can be served.
-    pub fn on_read(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        view: &ReadView,
-        read: Read,
-        out: &mut Vec<Effect>,
-    ) {
-        match decide(local, context.now, view, &read.freshness) {
-            ReadDecision::Wait if context.now < read.deadline => {
+    pub fn on_read(&mut self, step: &mut Step<'_>, view: &ReadView, read: Read) {
+        match decide(step.local, step.now, view, &read.freshness) {
+            ReadDecision::Wait if step.now < read.deadline => {
                 if self.has_capacity(&read) {
                     self.push(read);
                 } else {
                     let message =
                         "too many reads of this shard wait for a version; try another copy";
-                    refuse(read, Failure::no(Reason::Overloaded, message), out);
+                    refuse(read, Failure::no(Reason::Overloaded, message), step.out);
                 }
             }
-            decision => respond(local, context, view, read, decision, out),
+            decision => respond(step, view, read, decision),
         }
     }
 
     /// Serves the waiting reads for which the replica has caught up, and rejects those whose deadline has passed. If the
     /// responses are large, some reads are left for the next step.
-    pub fn serve_ready(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        view: &ReadView,
-        out: &mut Vec<Effect>,
-    ) {
-        if self.last_view == Some(*view) && context.now < self.next_deadline {
+    pub fn serve_ready(&mut self, step: &mut Step<'_>, view: &ReadView) {
+        if self.last_view == Some(*view) && step.now < self.next_deadline {
             return;
         }
         self.last_view = Some(*view);
         let mut bytes = 0;
         for read in self.take() {
-            if bytes >= local.settings().steps.object_bytes {
+            if bytes >= step.local.settings().steps.object_bytes {
                 self.last_view = None;
                 self.push(read);
                 continue;
             }
-            match decide(local, context.now, view, &read.freshness) {
-                ReadDecision::Wait if context.now < read.deadline => self.push(read),
+            match decide(step.local, step.now, view, &read.freshness) {
+                ReadDecision::Wait if step.now < read.deadline => self.push(read),
                 decision => {
-                    respond(local, context, view, read, decision, out);
+                    respond(step, view, read, decision);
                     if let Some(Effect::Read {
                         response: Ok(response),
                         ..
-                    }) = out.last()
+                    }) = step.out.last()
                     {
                         bytes += response
                             .objects
@@ -215,33 +203,27 @@ fn decide_session(local: &LocalReplica, view: &ReadView, tokens: &[LogPosition])
     }
 }
 
-fn respond(
-    local: &LocalReplica,
-    context: &Context<'_>,
-    view: &ReadView,
-    read: Read,
-    decision: ReadDecision,
-    out: &mut Vec<Effect>,
-) {
+fn respond(step: &mut Step<'_>, view: &ReadView, read: Read, decision: ReadDecision) {
     let (response, as_primary) = match decision {
         ReadDecision::Answer { as_primary } => {
-            let age = view.age(context.now);
+            let age = view.age(step.now);
             (
-                local.read_objects(context, &read.keys, as_primary, age),
+                step.local
+                    .read_objects(step.context, &read.keys, as_primary, age),
                 as_primary,
             )
         }
         ReadDecision::Wait => (
-            Err(behind_error(local, context.now, view, &read.freshness)),
+            Err(behind_error(step.local, step.now, view, &read.freshness)),
             false,
         ),
         ReadDecision::NoLease => {
             let why = "this copy is not a primary with a lease at the moment; retry";
             (Err(Failure::no(Reason::NoLease, why)), false)
         }
-        ReadDecision::Forked { token, cut } => (Err(forked_error(local, token, cut)), false),
+        ReadDecision::Forked { token, cut } => (Err(forked_error(step.local, token, cut)), false),
     };
-    out.push(Effect::Read {
+    step.out.push(Effect::Read {
         caller: read.caller,
         response,
         as_primary,

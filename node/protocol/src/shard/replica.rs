@@ -22,6 +22,7 @@ use crate::shard::effect::{
     AssignmentRequest, Caller, Context, Effect, Input, ScrubPage, Seal, SealedReplica,
     SubscriberCall, Write,
 };
+use crate::shard::step::Step;
 use crate::store::{Saved, StoreError};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
@@ -32,8 +33,14 @@ use understudy_proto::{Epoch, NodeId, ProcessId, Revision, ShardId};
 #[derive(Debug)]
 pub struct Replica {
     pub(super) local: LocalReplica,
-    pub(super) role: Role,
-    pub(super) reads: WaitingReads,
+    dispatcher: Dispatcher,
+}
+
+/// Passes each input to the current role, and changes the role.
+#[derive(Debug)]
+struct Dispatcher {
+    role: Role,
+    reads: WaitingReads,
     /// Seal responses that wait for their promise to be durable, each with the number of the batch to wait for.
     pending_seals: Vec<(u64, Caller, SealedReplica)>,
     /// The earliest time at which this replica may next request a new epoch from the managers.
@@ -51,10 +58,12 @@ impl Replica {
     ) -> Replica {
         Replica {
             local: LocalReplica::open(shard, me, saved, settings, now),
-            role: Role::Idle,
-            reads: WaitingReads::default(),
-            pending_seals: Vec::new(),
-            next_request: now,
+            dispatcher: Dispatcher {
+                role: Role::Idle,
+                reads: WaitingReads::default(),
+                pending_seals: Vec::new(),
+                next_request: now,
+            },
         }
     }
 
@@ -63,8 +72,9 @@ impl Replica {
     pub fn reopen(&mut self, saved: Result<Saved, StoreError>, now: Instant) -> bool {
         let is_open = self.local.reopen(saved, now);
         if is_open {
-            (self.reads, self.pending_seals) = (WaitingReads::default(), Vec::new());
-            self.next_request = now;
+            self.dispatcher.reads = WaitingReads::default();
+            self.dispatcher.pending_seals.clear();
+            self.dispatcher.next_request = now;
         }
         is_open
     }
@@ -73,7 +83,7 @@ impl Replica {
     /// `mark_broken` sets both states.
     pub fn mark_damaged(&mut self, error: StoreError, now: Instant) {
         assert!(
-            matches!(self.role, Role::Idle),
+            matches!(self.role(), Role::Idle),
             "{}: the replica already has a role",
             self.local.shard()
         );
@@ -83,7 +93,7 @@ impl Replica {
     /// Tells a primary how busy the driver's other shards are, because all of them share some limits. `catch_ups` is,
     /// for each node, the number of lagging replicas there to which the shards are sending old records from disk.
     pub fn set_shared_load(&mut self, others: Load, catch_ups: &BTreeMap<NodeId, usize>) {
-        if let Role::Primary(primary) = &mut self.role {
+        if let Role::Primary(primary) = &mut self.dispatcher.role {
             primary.set_shared_load(others, catch_ups);
         }
     }
@@ -110,10 +120,11 @@ impl Replica {
     /// Returns the earliest time at which a tick may have an effect, unless another input arrives first.
     /// [`Instant::ZERO`] means that every tick may, and `None` that no tick will.
     pub fn next_tick(&self) -> Option<Instant> {
-        if self.reads.len() > 0 || self.local.is_broken() || self.local.is_copying_to_children() {
+        let has_reads = self.dispatcher.reads.len() > 0;
+        if has_reads || self.local.is_broken() || self.local.is_copying_to_children() {
             return Some(Instant::ZERO);
         }
-        match &self.role {
+        match self.role() {
             Role::Primary(primary) => Some(primary.next_tick(&self.local)),
             Role::Secondary(secondary) => secondary.next_tick(&self.local),
             Role::Idle => {
@@ -125,13 +136,29 @@ impl Replica {
                     assigned,
                     Some(AssignedRole::Primary | AssignedRole::FormerProcess)
                 );
-                needs_epoch.then_some(self.next_request)
+                needs_epoch.then_some(self.dispatcher.next_request)
             }
         }
     }
 
     /// Handles one input, and appends the resulting effects to `out`.
-    pub fn step(&mut self, context: &Context<'_>, mut input: Input, out: &mut Vec<Effect>) {
+    pub fn step(&mut self, context: &Context<'_>, input: Input, out: &mut Vec<Effect>) {
+        let local = &mut self.local;
+        let step = &mut Step {
+            local,
+            context,
+            out,
+        };
+        self.dispatcher.on_input(step, input);
+    }
+
+    pub(super) fn role(&self) -> &Role {
+        &self.dispatcher.role
+    }
+}
+
+impl Dispatcher {
+    fn on_input(&mut self, step: &mut Step<'_>, mut input: Input) {
         if let Input::Message { message, .. } = &mut input
             && let Message::Records(records) = message
         {
@@ -147,287 +174,262 @@ impl Replica {
         };
         if let Role::Secondary(secondary) = &mut self.role
             && !may_buffer
-            && let Err(error) = secondary.append_buffered(&mut self.local, context, out)
+            && let Err(error) = secondary.append_buffered(step)
         {
-            self.fail(context, error, out);
+            self.fail(step, error);
         }
-        self.local.hold_clock(context);
+        step.local.hold_clock(step.context);
         let result = match input {
-            Input::Assignment(assignment) => self.on_assignment(context, *assignment, out),
-            Input::Write(write) => self.on_write(context, write, out),
-            Input::Message { from, message } => self.on_message(context, from, message, out),
-            Input::Persisted { number } => self.on_persisted(context, number, out),
-            Input::Seal(seal) => self.on_seal(context, seal, out),
+            Input::Assignment(assignment) => self.on_assignment(step, *assignment),
+            Input::Write(write) => self.on_write(step, write),
+            Input::Message { from, message } => self.on_message(step, from, message),
+            Input::Persisted { number } => self.on_persisted(step, number),
+            Input::Seal(seal) => self.on_seal(step, seal),
             Input::Delete { revision } => {
-                self.on_delete(context, revision, out);
+                self.on_delete(step, revision);
                 Ok(())
             }
-            Input::Corrupt(_) if self.local.is_damaged() || !self.local.is_present() => Ok(()),
+            Input::Corrupt(_) if step.local.is_damaged() || !step.local.is_present() => Ok(()),
             Input::Corrupt(what) => Err(StepDown::Broken(StoreError::Corrupt(what))),
-            Input::Tick => self.on_tick(context, out),
-            Input::Read(read) => self
-                .route_read(context, read, out)
-                .map_err(StepDown::Broken),
-            Input::Scrub(request) => self.on_scrub(context, request, out),
-            Input::Subscriber(call) => self.on_subscriber(context, call, out),
+            Input::Tick => self.on_tick(step),
+            Input::Read(read) => self.route_read(step, read).map_err(StepDown::Broken),
+            Input::Scrub(request) => self.on_scrub(step, request),
+            Input::Subscriber(call) => self.on_subscriber(step, call),
         };
         match result {
             Ok(()) => {}
             Err(StepDown::HandedOver(callers, epoch)) => {
                 for caller in callers {
-                    self.promise(context, caller, epoch, out);
+                    self.promise(step, caller, epoch);
                 }
             }
-            Err(StepDown::Broken(error)) => self.fail(context, error, out),
+            Err(StepDown::Broken(error)) => self.fail(step, error),
         }
-        if self.local.has_split() {
+        if step.local.has_split() {
             let has_role = !matches!(self.role, Role::Idle);
-            if let Err(error) = self.local.update_split(context, has_role, out) {
-                self.fail(context, error, out);
+            if let Err(error) = step.local.update_split(step.context, has_role, step.out) {
+                self.fail(step, error);
             }
         }
-        self.serve_reads(context, out);
+        self.serve_reads(step);
     }
 
     /// Ends the role and marks the replica as broken and damaged.
-    fn fail(&mut self, context: &Context<'_>, error: StoreError, out: &mut Vec<Effect>) {
-        self.become_idle(out);
-        self.local.mark_broken(error.clone(), context.now);
-        self.next_request = context.now;
-        out.push(Effect::Broken(error));
+    fn fail(&mut self, step: &mut Step<'_>, error: StoreError) {
+        self.become_idle(step);
+        step.local.mark_broken(error.clone(), step.now);
+        self.next_request = step.now;
+        step.out.push(Effect::Broken(error));
     }
 
     // ---- role changes
 
     fn on_assignment(
         &mut self,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         assignment: Assignment,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
-        if !assignment.is_newer_than(self.local.try_assignment()) {
+        if !assignment.is_newer_than(step.local.try_assignment()) {
             return Ok(());
         }
-        let assigned = self.local.assigned_role(&assignment);
+        let assigned = step.local.assigned_role(&assignment);
         let (epoch, primary) = (assignment.epoch, assignment.primary);
-        self.local.set_assignment(assignment);
-        if self.local.is_broken() {
+        step.local.set_assignment(assignment);
+        if step.local.is_broken() {
             return Ok(());
         }
-        self.local.adopt_inherited(context, out)?;
-        if epoch < self.local.promised() {
+        step.local.adopt_inherited(step.context, step.out)?;
+        if epoch < step.local.promised() {
             // The replica is sealed for a later epoch, so this assignment is obsolete or soon will be.
             if matches!(
                 assigned,
                 AssignedRole::Primary | AssignedRole::FormerProcess
             ) {
-                self.next_request = context.now;
+                self.next_request = step.now;
             }
-            self.become_idle(out);
-            self.local.drop_unneeded_promise(out);
+            self.become_idle(step);
+            step.local.drop_unneeded_promise(step.out);
             return Ok(());
         }
-        if epoch > self.local.promised() {
-            self.local.promise(epoch, out);
+        if epoch > step.local.promised() {
+            step.local.promise(epoch, step.out);
         }
         // A damaged replica that was reopened is idle. If it has already written records in this epoch, it must not
         // resume as primary, and requests a new epoch instead.
         let wrote_in_epoch =
-            matches!(self.role, Role::Idle) && self.local.position().epoch >= epoch;
+            matches!(self.role, Role::Idle) && step.local.position().epoch >= epoch;
         match (assigned, primary) {
-            (AssignedRole::Primary, _) if self.local.is_damaged() && wrote_in_epoch => {
-                self.next_request = context.now;
+            (AssignedRole::Primary, _) if step.local.is_damaged() && wrote_in_epoch => {
+                self.next_request = step.now;
             }
-            (AssignedRole::Primary, _) => self.become_primary(context, epoch, out)?,
+            (AssignedRole::Primary, _) => self.become_primary(step, epoch)?,
             (AssignedRole::FormerProcess, _) => {
-                self.become_idle(out);
-                self.next_request = context.now;
+                self.become_idle(step);
+                self.next_request = step.now;
             }
             (AssignedRole::Secondary | AssignedRole::Joining, Some(primary)) => {
-                self.become_follower(context, primary.node, epoch, out)?;
+                self.become_follower(step, primary.node, epoch)?;
             }
-            _ => self.become_idle(out),
+            _ => self.become_idle(step),
         }
         Ok(())
     }
 
-    fn become_primary(
-        &mut self,
-        context: &Context<'_>,
-        epoch: Epoch,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
+    fn become_primary(&mut self, step: &mut Step<'_>, epoch: Epoch) -> Result<(), StepDown> {
         if let Role::Primary(primary) = &mut self.role
             && primary.epoch() == epoch
         {
-            return primary.on_assignment(&mut self.local, context, out);
+            return primary.on_assignment(step);
         }
-        self.become_idle(out);
+        self.become_idle(step);
         // A primary has no use for a partly received snapshot or delta.
-        self.local.drop_staging(out);
-        self.local.prepare_in_sync(context, out)?;
-        if self.local.must_become_lazy() {
-            self.local.become_lazy(context, out)?;
+        step.local.drop_staging(step.out);
+        step.local.prepare_in_sync(step.context, step.out)?;
+        if step.local.must_become_lazy() {
+            step.local.become_lazy(step.context, step.out)?;
         }
-        let primary = Primary::begin(&mut self.local, context, epoch, out)?;
+        let primary = Primary::begin(step, epoch)?;
         self.role = Role::Primary(Box::new(primary));
         Ok(())
     }
 
     fn become_follower(
         &mut self,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         primary: NodeId,
         epoch: Epoch,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         if let Role::Secondary(secondary) = &mut self.role
             && secondary.epoch() == epoch
         {
-            secondary.on_assignment(&mut self.local, context, out);
+            secondary.on_assignment(step);
             return Ok(());
         }
-        self.become_idle(out);
-        self.local.prepare_to_follow(context, out)?;
-        self.local.drop_stale_staging(context, epoch, out)?;
-        let secondary = Secondary::new(&mut self.local, context, primary, epoch, out);
+        self.become_idle(step);
+        step.local.prepare_to_follow(step.context, step.out)?;
+        step.local
+            .drop_stale_staging(step.context, epoch, step.out)?;
+        let secondary = Secondary::new(step, primary, epoch);
         self.role = Role::Secondary(Box::new(secondary));
         Ok(())
     }
 
-    fn become_idle(&mut self, out: &mut Vec<Effect>) {
+    fn become_idle(&mut self, step: &mut Step<'_>) {
         match std::mem::replace(&mut self.role, Role::Idle) {
             Role::Idle => return,
-            Role::Primary(primary) => primary.step_down(&self.local, out),
+            Role::Primary(primary) => primary.step_down(step),
             Role::Secondary(_) => {}
         }
-        self.local.clear_object_cache();
-        self.local.reset_clock();
+        step.local.clear_object_cache();
+        step.local.reset_clock();
     }
 
     /// Handles the leader's request to promise a new epoch. If the request is a planned hand-over, a primary first lets
     /// its successor catch up. A witness refuses while a lease that it granted to the old primary may still be valid.
-    fn on_seal(
-        &mut self,
-        context: &Context<'_>,
-        seal: Seal,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
+    fn on_seal(&mut self, step: &mut Step<'_>, seal: Seal) -> Result<(), StepDown> {
         let (caller, epoch) = (seal.caller, seal.epoch);
-        let promised = self.local.promised();
+        let promised = step.local.promised();
         if epoch < promised {
             let response = SealedReplica::Higher { epoch: promised };
-            out.push(Effect::Sealed { caller, response });
+            step.out.push(Effect::Sealed { caller, response });
             return Ok(());
         }
         let may_seal = match (&mut self.role, seal.hand_over, seal.grace) {
             (Role::Primary(primary), Some(plan), _) if epoch > promised => {
-                return primary.on_hand_over(&mut self.local, context, caller, epoch, plan, out);
+                return primary.on_hand_over(step, caller, epoch, plan);
             }
             // Two cases need no wait. Any lease that a primary once renewed as a witness had ended before its own epoch
             // began. And `grace` (below `lease_max`), the longest possible duration of a lease, is `None` if the leader
             // knows that the old primary's leases have ended.
             (Role::Primary(_), ..) | (_, _, None) => true,
-            (_, _, Some(lease_max)) => self.local.prepare_seal(epoch, context.now, lease_max),
+            (_, _, Some(lease_max)) => step.local.prepare_seal(epoch, step.now, lease_max),
         };
         if may_seal {
-            self.promise(context, caller, epoch, out);
+            self.promise(step, caller, epoch);
         } else {
             let response = SealedReplica::GraceNotOver;
-            out.push(Effect::Sealed { caller, response });
+            step.out.push(Effect::Sealed { caller, response });
         }
         Ok(())
     }
 
     /// Promises the epoch, ends any role of an older epoch, and responds once the promise is durable.
-    fn promise(
-        &mut self,
-        context: &Context<'_>,
-        caller: Caller,
-        epoch: Epoch,
-        out: &mut Vec<Effect>,
-    ) {
-        if epoch > self.local.promised() {
-            self.become_idle(out);
-            self.local.promise(epoch, out);
+    fn promise(&mut self, step: &mut Step<'_>, caller: Caller, epoch: Epoch) {
+        if epoch > step.local.promised() {
+            self.become_idle(step);
+            step.local.promise(epoch, step.out);
         }
         assert_eq!(
             epoch,
-            self.local.promised(),
+            step.local.promised(),
             "{}: the promised epoch must not decrease",
-            self.local.shard()
+            step.shard()
         );
         // In the response, `complete` means "may be promoted", which requires more than having all contents.
-        let complete =
-            self.local.may_be_promoted(context.now) && self.verify_can_lead(context, out);
+        let complete = step.local.may_be_promoted(step.now) && self.verify_can_lead(step);
         let response = SealedReplica::Promised {
             epoch,
-            position: self.local.position(),
+            position: step.local.position(),
             complete,
         };
-        if self.local.is_flushed() {
-            out.push(Effect::Sealed { caller, response });
+        if step.local.is_flushed() {
+            step.out.push(Effect::Sealed { caller, response });
         } else {
             self.pending_seals
-                .push((self.local.emitted(), caller, response));
+                .push((step.local.emitted(), caller, response));
         }
         if matches!(self.role, Role::Idle)
-            && let Err(error) = self.local.seal_children(context, out)
+            && let Err(error) = step.local.seal_children(step.context, step.out)
         {
-            self.fail(context, error, out);
+            self.fail(step, error);
         }
     }
 
     /// Returns whether the replica can read the data that a new primary needs. If not, marks it as damaged.
-    fn verify_can_lead(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) -> bool {
+    fn verify_can_lead(&mut self, step: &mut Step<'_>) -> bool {
         // A replica with a role already has this epoch's assignment. So the seal is stale, and no promotion depends on
         // the response.
         if !matches!(self.role, Role::Idle) {
             return true;
         }
-        let Err(error) = self.local.check_can_lead(context) else {
+        let Err(error) = step.local.check_can_lead(step.context) else {
             return true;
         };
-        if let Err(error) = self.local.ignore_if_damaged(error) {
-            self.fail(context, error, out);
+        if let Err(error) = step.ignore_if_damaged(error) {
+            self.fail(step, error);
         }
         false
     }
 
     /// Deletes the replica, as the managers allowed at `revision`. Does nothing if a newer assignment lists the
     /// replica, if it still has orphans to submit, if it is primary, or if a child has yet to adopt its data.
-    fn on_delete(&mut self, context: &Context<'_>, revision: Revision, out: &mut Vec<Effect>) {
-        self.local.drop_orphans_if_deleted(context, out);
-        let me = self.local.id();
-        let assignment = self.local.try_assignment();
+    fn on_delete(&mut self, step: &mut Step<'_>, revision: Revision) {
+        step.local.drop_orphans_if_deleted(step.context, step.out);
+        let me = step.local.id();
+        let assignment = step.local.try_assignment();
         let listed_since = assignment
             .is_some_and(|assignment| assignment.revision > revision && assignment.lists(me));
         if listed_since
-            || self.local.orphans() > 0
+            || step.local.orphans() > 0
             || self.role.is_primary()
-            || !self.local.is_present()
-            || !self.local.release_children(context, out)
+            || !step.local.is_present()
+            || !step.local.release_children(step.context, step.out)
         {
             return;
         }
-        self.become_idle(out);
-        self.local.delete(out);
+        self.become_idle(step);
+        step.local.delete(step.out);
     }
 
     // ---- dispatch to the role
 
-    fn on_write(
-        &mut self,
-        context: &Context<'_>,
-        write: Write,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
+    fn on_write(&mut self, step: &mut Step<'_>, write: Write) -> Result<(), StepDown> {
         match &mut self.role {
-            Role::Primary(primary) => Ok(primary.on_write(&mut self.local, context, write, out)?),
+            Role::Primary(primary) => Ok(primary.on_write(step, write)?),
             Role::Idle | Role::Secondary(_) => {
-                out.push(Effect::Reply {
+                step.out.push(Effect::Reply {
                     caller: write.caller,
-                    response: Err(self.local.refusal()),
+                    response: Err(step.local.refusal()),
                 });
                 Ok(())
             }
@@ -435,38 +437,26 @@ impl Replica {
     }
 
     /// Handles one page of a *scrub*, which compares the primary's objects with those of its followers.
-    fn on_scrub(
-        &mut self,
-        context: &Context<'_>,
-        request: ScrubPage,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
+    fn on_scrub(&mut self, step: &mut Step<'_>, request: ScrubPage) -> Result<(), StepDown> {
         match &mut self.role {
-            Role::Primary(primary) => Ok(primary.on_scrub(&self.local, context, request, out)?),
+            Role::Primary(primary) => Ok(primary.on_scrub(step, request)?),
             Role::Idle | Role::Secondary(_) => {
-                out.push(Effect::Scrubbed {
+                step.out.push(Effect::Scrubbed {
                     caller: request.caller,
-                    response: Err(self.local.refusal()),
+                    response: Err(step.local.refusal()),
                 });
                 Ok(())
             }
         }
     }
 
-    fn on_subscriber(
-        &mut self,
-        context: &Context<'_>,
-        call: SubscriberCall,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
+    fn on_subscriber(&mut self, step: &mut Step<'_>, call: SubscriberCall) -> Result<(), StepDown> {
         match &mut self.role {
-            Role::Primary(primary) => {
-                Ok(primary.on_subscriber(&mut self.local, context, call, out)?)
-            }
+            Role::Primary(primary) => Ok(primary.on_subscriber(step, call)?),
             Role::Idle | Role::Secondary(_) => {
-                out.push(Effect::SubscriberResponse {
+                step.out.push(Effect::SubscriberResponse {
                     caller: call.caller,
-                    response: Err(self.local.refusal()),
+                    response: Err(step.local.refusal()),
                 });
                 Ok(())
             }
@@ -475,41 +465,35 @@ impl Replica {
 
     fn on_message(
         &mut self,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         from: NodeId,
         message: Message,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
-        let promised = self.local.promised();
-        let local = &mut self.local;
+        let promised = step.local.promised();
         if let Message::Transaction(message) = message {
             // The sender repeats the message until it reaches the primary.
             if let Role::Primary(primary) = &mut self.role {
-                primary.on_transaction_message(local, context, *message, out)?;
+                primary.on_transaction_message(step, *message)?;
             }
             return Ok(());
         }
         if message.epoch() < promised {
             if !matches!(message, Message::Reject(_)) {
                 let reject = Message::Reject(Reject { epoch: promised });
-                out.push(Effect::Send {
-                    to: from,
-                    message: reject,
-                });
+                step.send(from, reject);
             }
             return Ok(());
         }
         match (&mut self.role, message) {
-            (Role::Primary(primary), message) => {
-                primary.on_message(local, context, from, message, out)
-            }
+            (Role::Primary(primary), message) => primary.on_message(step, from, message),
             (Role::Secondary(secondary), message) if secondary.accepts(&message) => {
-                Ok(secondary.on_message(local, context, message, out)?)
+                Ok(secondary.on_message(step, message)?)
             }
             // The replica has promised this epoch, but does not follow its primary yet, because the assignment has not
             // arrived. It can already renew that primary's lease.
             (_, Message::Pulse(pulse)) if pulse.epoch == promised => {
-                local.respond_to_beacon_only(context, from, &pulse, out);
+                step.local
+                    .respond_to_beacon_only(step.context, from, &pulse, step.out);
                 Ok(())
             }
             // The message is stale, or is meant for a role that this replica does not have. The sender retries if it
@@ -518,17 +502,11 @@ impl Replica {
         }
     }
 
-    fn on_persisted(
-        &mut self,
-        context: &Context<'_>,
-        number: u64,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
-        let local = &mut self.local;
-        if !local.on_persisted(number) {
+    fn on_persisted(&mut self, step: &mut Step<'_>, number: u64) -> Result<(), StepDown> {
+        if !step.local.on_persisted(number) {
             return Ok(());
         }
-        let may_be_promoted = local.may_be_promoted(context.now);
+        let may_be_promoted = step.local.may_be_promoted(step.now);
         for (_, caller, mut response) in self
             .pending_seals
             .extract_if(.., |(batch, ..)| *batch <= number)
@@ -537,24 +515,24 @@ impl Replica {
             if let SealedReplica::Promised { complete, .. } = &mut response {
                 *complete &= may_be_promoted;
             }
-            out.push(Effect::Sealed { caller, response });
+            step.out.push(Effect::Sealed { caller, response });
         }
         match &mut self.role {
-            Role::Primary(primary) => primary.on_persisted(local, context, out),
-            Role::Secondary(secondary) => Ok(secondary.on_persisted(local, context, out)?),
+            Role::Primary(primary) => primary.on_persisted(step),
+            Role::Secondary(secondary) => Ok(secondary.on_persisted(step)?),
             Role::Idle => Ok(()),
         }
     }
 
-    fn on_tick(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) -> Result<(), StepDown> {
-        if self.local.is_copying_to_children() && !matches!(self.role, Role::Idle) {
-            self.local.copy_to_children(context, out)?;
+    fn on_tick(&mut self, step: &mut Step<'_>) -> Result<(), StepDown> {
+        if step.local.is_copying_to_children() && !matches!(self.role, Role::Idle) {
+            step.local.copy_to_children(step.context, step.out)?;
         }
         match &mut self.role {
-            Role::Primary(primary) => primary.on_tick(&mut self.local, context, out),
-            Role::Secondary(secondary) => Ok(secondary.on_tick(&mut self.local, context, out)?),
+            Role::Primary(primary) => primary.on_tick(step),
+            Role::Secondary(secondary) => Ok(secondary.on_tick(step)?),
             Role::Idle => {
-                self.request_new_epoch(context, out);
+                self.request_new_epoch(step);
                 Ok(())
             }
         }
@@ -562,20 +540,20 @@ impl Replica {
 
     /// Requests a new epoch if the assignment names this node as primary but the replica is idle: the assignment is for
     /// an earlier process, its epoch is below the promise, or the replica is broken.
-    fn request_new_epoch(&mut self, context: &Context<'_>, out: &mut Vec<Effect>) {
-        let Some(assignment) = self.local.try_assignment() else {
+    fn request_new_epoch(&mut self, step: &mut Step<'_>) {
+        let Some(assignment) = step.local.try_assignment() else {
             return;
         };
-        let assigned = self.local.assigned_role(assignment);
+        let assigned = step.local.assigned_role(assignment);
         if matches!(
             assigned,
             AssignedRole::Primary | AssignedRole::FormerProcess
-        ) && context.now >= self.next_request
+        ) && step.now >= self.next_request
         {
-            out.push(Effect::Request(AssignmentRequest::NewEpoch {
+            step.out.push(Effect::Request(AssignmentRequest::NewEpoch {
                 epoch: assignment.epoch,
             }));
-            self.next_request = context.now + self.local.interval();
+            self.next_request = step.now + step.interval();
         }
     }
 }

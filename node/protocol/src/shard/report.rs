@@ -62,23 +62,23 @@ impl Replica {
 
     /// Checks that this process may respond as primary right now.
     pub fn check_primary(&self, context: &Context<'_>) -> Result<(), Failure> {
-        self.role.check_primary(&self.local, context)
+        self.role().check_primary(&self.local, context)
     }
 
     /// Checks that this replica has contents that may be read.
     pub fn check_readable(&self) -> Result<(), Failure> {
-        self.role.check_readable(&self.local)
+        self.role().check_readable(&self.local)
     }
 
     /// Checks that this replica exists and is not broken. Unlike `check_readable`, this does not require that it can
     /// serve reads yet.
     pub fn check_contents(&self) -> Result<(), Failure> {
-        self.role.check_contents(&self.local)
+        self.role().check_contents(&self.local)
     }
 
     /// Returns an upper bound on the replica's staleness, or `None` if unknown.
     pub fn age(&self, context: &Context<'_>) -> Option<Duration> {
-        self.role.read_view(&self.local, context).age(context.now)
+        self.role().read_view(&self.local, context).age(context.now)
     }
 
     /// Returns the bounds of the log in use, ignoring any snapshot or delta that is being received.
@@ -98,7 +98,7 @@ impl Replica {
             orphans: local.orphans_to_report(),
             complete: local.has_full_contents() && !local.is_broken(),
             followed: local.followed(),
-            serving: self.role.serving(),
+            serving: self.role().serving(),
             applied: local.visible(),
             committed: local.committed().unwrap_or(local.visible()),
         }
@@ -141,7 +141,7 @@ impl Replica {
     /// snapshot or a delta, or undoes records. The counter is the number of the last durable batch, and zero at other
     /// times.
     pub fn transfer_batches(&self) -> u64 {
-        let undoes = matches!(&self.role, Role::Secondary(secondary) if secondary.is_undoing());
+        let undoes = matches!(self.role(), Role::Secondary(secondary) if secondary.is_undoing());
         match undoes || self.local.is_staging() {
             true => self.local.persisted(),
             false => 0,
@@ -224,7 +224,7 @@ impl Replica {
     // ---- as primary
 
     fn as_primary(&self) -> Option<&Primary> {
-        match &self.role {
+        match self.role() {
             Role::Primary(primary) => Some(primary),
             Role::Idle | Role::Secondary(_) => None,
         }

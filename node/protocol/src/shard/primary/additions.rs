@@ -6,8 +6,7 @@
 //! an older one. Until then the primary cannot know whether the managers applied a request, and keeps requiring the
 //! replica even if it fails. That is why no request starts while the managers are unreachable.
 
-use crate::shard::effect::Context;
-use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::time::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{Epoch, ReplicaId, Revision};
@@ -59,17 +58,11 @@ impl PendingAdditions {
 
     /// Starts requiring one more secondary, if one is ready, the managers are reachable, and no recent addition is
     /// pending.
-    pub fn begin(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        epoch: Epoch,
-        ready: impl Fn(&ReplicaId) -> bool,
-    ) {
-        let (now, assignment) = (context.now, local.assignment());
-        let timeout = local.interval().scale(TIMEOUT_INTERVALS, 1);
+    pub fn begin(&mut self, step: &Step<'_>, epoch: Epoch, ready: impl Fn(&ReplicaId) -> bool) {
+        let (now, assignment) = (step.now, step.local.assignment());
+        let timeout = step.interval().scale(TIMEOUT_INTERVALS, 1);
         let is_recent = |addition: &Asked| now.since(addition.at) < timeout;
-        let has_managers = context.lease.holds(local.shard(), epoch, now);
+        let has_managers = step.lease.holds(step.shard(), epoch, now);
         if !has_managers || self.pending.values().any(is_recent) {
             return;
         }

@@ -7,8 +7,9 @@ use super::write::refuse;
 use super::{Primary, StepDown};
 use crate::evaluate::Written;
 use crate::record::Body;
-use crate::shard::effect::{Caller, Context, Effect, HandOver};
+use crate::shard::effect::{Caller, HandOver};
 use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::Instant;
 use understudy_proto::Epoch;
@@ -16,75 +17,56 @@ use understudy_proto::failure::Reason;
 
 impl Primary {
     /// Handles newly durable batches.
-    pub fn on_persisted(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
-        self.advance_commit(local, context, out)?;
-        if !self.serving && self.start_batch <= local.persisted() && !local.is_in_sync() {
-            self.start_serving(local, context)?;
+    pub fn on_persisted(&mut self, step: &mut Step<'_>) -> Result<(), StepDown> {
+        self.advance_commit(step)?;
+        if !self.serving && self.start_batch <= step.local.persisted() && !step.local.is_in_sync() {
+            self.start_serving(step)?;
         }
-        self.send_responses(local, context, out);
-        self.advance_transactions(local, context, out)?;
-        self.replicate(local, context, out)?;
-        self.reconcile_own(local, context, out)?;
-        self.sweep_objects(local, context, out)?;
-        self.advance_hand_over(local, context, out)
+        self.send_responses(step);
+        self.advance_transactions(step)?;
+        self.replicate(step)?;
+        self.reconcile_own(step)?;
+        self.sweep_objects(step)?;
+        self.advance_hand_over(step)
     }
 
     /// Handles a follower's acknowledgement or a new assignment. Either may advance the commit point, release
     /// responses, or complete a hand-over.
-    pub(super) fn on_follower_progress(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
-        self.advance_commit(local, context, out)?;
-        if local.is_in_sync() || self.responses.is_waiting_for_copies() {
-            self.send_responses(local, context, out);
+    pub(super) fn on_follower_progress(&mut self, step: &mut Step<'_>) -> Result<(), StepDown> {
+        self.advance_commit(step)?;
+        if step.local.is_in_sync() || self.responses.is_waiting_for_copies() {
+            self.send_responses(step);
         }
-        self.advance_transactions(local, context, out)?;
-        self.advance_hand_over(local, context, out)
+        self.advance_transactions(step)?;
+        self.advance_hand_over(step)
     }
 
     /// Advances the commit point of an `in_sync` shard as far as the acknowledgements allow.
-    fn advance_commit(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    fn advance_commit(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
         let start = self.log.start();
-        let Some(upto) = self.members.commit_target(local, &self.tracker, start) else {
+        let Some(upto) = self.members.commit_target(step.local, &self.tracker, start) else {
             return Ok(());
         };
-        if !local.advance_commit(context, upto, out)? {
+        if !step.local.advance_commit(step.context, upto, step.out)? {
             return Ok(());
         }
         self.log.on_committed(upto);
         if !self.serving && upto >= start {
-            self.start_serving(local, context)?;
+            self.start_serving(step)?;
         }
         if self.distribution.has_subscribers() {
             // Subscribers read from the followers, and there may be no later record soon to carry the commit point.
-            self.streams.send_commit(local, self.log.epoch(), out);
+            self.streams.send_commit(step, self.log.epoch());
         }
         Ok(())
     }
 
-    fn start_serving(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<(), StoreError> {
-        let loaded = self.distribution.load(local, context);
-        loaded.or_else(|error| local.ignore_if_damaged(error))?;
-        self.load_transactions(local, context)?;
+    fn start_serving(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+        let loaded = self.distribution.load(step);
+        loaded.or_else(|error| step.ignore_if_damaged(error))?;
+        self.load_transactions(step)?;
         self.serving = true;
-        local.set_followed(self.epoch());
+        step.local.set_followed(self.epoch());
         Ok(())
     }
 
@@ -113,60 +95,47 @@ impl Primary {
         responses.map_or(periodic, |at| at.min(periodic))
     }
 
-    pub fn on_tick(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
-        self.send_responses(local, context, out);
-        let reason = match local.too_few_in_sync() {
+    pub fn on_tick(&mut self, step: &mut Step<'_>) -> Result<(), StepDown> {
+        self.send_responses(step);
+        let reason = match step.local.too_few_in_sync() {
             true => Reason::InSyncTooFew,
             false => Reason::DeadlinePassed,
         };
-        self.responses.expire(reason, context.now, out);
-        self.advance_hand_over(local, context, out)?;
-        self.reconcile_own(local, context, out)?;
-        self.expire_entries(local, context, out)?;
-        self.sweep_objects(local, context, out)?;
-        self.serve_subscribers(local, context, out)?;
-        self.sweep_transactions(local, context, out)?;
-        self.scrubs.finish(context.now, &self.streams, out);
-        self.advance_deltas(local, context, out)?;
-        self.pulse_if_due(local, context, out);
-        self.send_chunks(local, context, out)?;
+        self.responses.expire(reason, step.now, step.out);
+        self.advance_hand_over(step)?;
+        self.reconcile_own(step)?;
+        self.expire_entries(step)?;
+        self.sweep_objects(step)?;
+        self.serve_subscribers(step)?;
+        self.sweep_transactions(step)?;
+        self.scrubs.finish(step.now, &self.streams, step.out);
+        self.advance_deltas(step)?;
+        self.pulse_if_due(step);
+        self.send_chunks(step)?;
         if self.serving {
             let (log, tracker) = (&mut self.log, &self.tracker);
-            self.trimming
-                .trim(local, context, log, tracker, &mut self.expiry, out)?;
+            self.trimming.trim(step, log, tracker, &mut self.expiry)?;
         }
         Ok(())
     }
 
-    fn expire_entries(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    fn expire_entries(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
         if self.hand_over.is_active()
-            || !self.expiry.is_due(local, context.now)
-            || !self.may_respond(local, context)
+            || !self.expiry.is_due(step.local, step.now)
+            || !self.may_respond(step)
         {
             return Ok(());
         }
-        let body = match self.expiry.scan(local, context) {
+        let body = match self.expiry.scan(step) {
             Ok(Some(body)) => body,
             Ok(None) => return Ok(()),
-            Err(error) => return local.ignore_if_damaged(error),
+            Err(error) => return step.ignore_if_damaged(error),
         };
         let body = Body::Expiry(Box::new(body));
-        let record = self
-            .log
-            .append_own(local, context, body, Written::default(), out);
+        let record = self.log.append_own(step, body, Written::default());
         self.expiry.on_logged(record);
-        if local.is_in_sync() {
-            self.replicate(local, context, out)?;
+        if step.local.is_in_sync() {
+            self.replicate(step)?;
         }
         Ok(())
     }
@@ -174,48 +143,44 @@ impl Primary {
     /// Starts a hand-over that the managers requested. New writes are held until the target has the whole log.
     pub fn on_hand_over(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         caller: Caller,
         epoch: Epoch,
         plan: HandOver,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
-        self.hand_over.begin(caller, epoch, plan, context.now, out);
-        for replica in &local.assignment().secondaries {
-            self.streams.request_flush(*replica, self.log.epoch(), out);
+        self.hand_over
+            .begin(caller, epoch, plan, step.now, step.out);
+        for replica in &step.local.assignment().secondaries {
+            self.streams
+                .request_flush(*replica, self.log.epoch(), step.out);
         }
-        self.advance_hand_over(local, context, out)
+        self.advance_hand_over(step)
     }
 
     /// Steps down once the target has the whole log. If the hand-over times out, runs the held writes and keeps
     /// serving.
-    fn advance_hand_over(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
-        match self.hand_over.advance(local, &self.tracker, context, out) {
+    fn advance_hand_over(&mut self, step: &mut Step<'_>) -> Result<(), StepDown> {
+        match self.hand_over.advance(step, &self.tracker) {
             HandOverStatus::NotYet => {}
             HandOverStatus::Done(callers, epoch) => {
-                self.send_responses(local, context, out);
+                self.send_responses(step);
                 return Err(StepDown::HandedOver(callers, epoch));
             }
             HandOverStatus::TimedOut(held) => {
                 let mut held = held.into_iter();
                 // These writes run in one step, in which the driver cannot refuse any for a full queue.
-                let limit = self.log.sizes().total() + local.settings().steps.pending_bytes as u64;
+                let limit =
+                    self.log.sizes().total() + step.local.settings().steps.pending_bytes as u64;
                 let result = held.try_for_each(|write| {
                     if self.log.sizes().total() < limit {
-                        return self.on_write(local, context, write, out);
+                        return self.on_write(step, write);
                     }
-                    refuse(write.caller, overloaded(local), out);
+                    refuse(write.caller, overloaded(step.local), step.out);
                     Ok(())
                 });
                 if let Err(error) = result {
                     // The remaining writes are no longer in any queue, so they must be rejected here.
-                    held.for_each(|write| refuse(write.caller, local.not_primary(), out));
+                    held.for_each(|write| refuse(write.caller, step.local.not_primary(), step.out));
                     return Err(error.into());
                 }
             }

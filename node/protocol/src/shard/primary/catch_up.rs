@@ -14,36 +14,31 @@
 use super::delta::Offer;
 use super::replication::Feed;
 use super::{Primary, StepDown, snapshot};
-use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalReplica;
 use crate::shard::message::{Branch, BranchMode, Message, Reject, Subscribe};
+use crate::shard::step::Step;
 use crate::store::{SnapshotProgress, StoreError};
 use understudy_proto::{NodeId, ReplicaId};
 
 impl Primary {
     pub(super) fn on_subscribe(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         from: NodeId,
         subscribe: Subscribe,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         self.log
-            .set_format(context.clients.replication_format(local.shard()));
+            .set_format(step.clients.replication_format(step.shard()));
         let (epoch, replica) = (self.epoch(), subscribe.copy);
         if subscribe.epoch < epoch {
-            out.push(Effect::Send {
-                to: from,
-                message: Message::Reject(Reject { epoch }),
-            });
+            step.send(from, Message::Reject(Reject { epoch }));
             return Ok(());
         }
-        let is_ready = self.serving || local.is_in_sync();
+        let is_ready = self.serving || step.local.is_in_sync();
         // A reordered, older subscription must not replace the one that the follower is listening to.
         let is_stale = self.streams.is_stale(replica, subscribe.stream);
         if subscribe.epoch > epoch
-            || !local.assignment().has_follower(replica)
+            || !step.local.assignment().has_follower(replica)
             || !is_ready
             || is_stale
         {
@@ -51,30 +46,27 @@ impl Primary {
         }
         let progress = match &subscribe.copying {
             None | Some(SnapshotProgress::Records) => {
-                return self.respond_to_subscription(local, context, subscribe, true, out);
+                return self.respond_to_subscription(step, subscribe, true);
             }
-            Some(_) if is_replica_outdated(local, &subscribe) => {
-                return self.respond_to_subscription(local, context, subscribe, true, out);
+            Some(_) if is_replica_outdated(step.local, &subscribe) => {
+                return self.respond_to_subscription(step, subscribe, true);
             }
             Some(progress) => progress.clone(),
         };
         let since = subscribe.delta_since;
         self.scrubs.update_rebuild(replica, since.is_none());
-        self.register(local, &subscribe, Feed::Chunks);
+        self.register(step.local, &subscribe, Feed::Chunks);
         let Some(since) = since else {
-            self.joining.on_rebuild(local, replica, out);
+            self.joining.on_rebuild(step, replica);
             let sent = self.streams.sent_chunk(replica);
             let answered = self.tracker.answered_beacon(replica);
-            if !sent.is_some_and(|it| it.is_in_flight(local, context, answered, &progress)) {
+            if !sent.is_some_and(|it| it.is_in_flight(step, answered, &progress)) {
                 self.streams.request_chunk(replica, progress);
             }
-            return Ok(self.send_chunks(local, context, out)?);
+            return Ok(self.send_chunks(step)?);
         };
-        match self
-            .deltas
-            .resume(local, context, &self.log, &subscribe, since, out)?
-        {
-            true => self.advance_delta(local, context, replica, out),
+        match self.deltas.resume(step, &self.log, &subscribe, since)? {
+            true => self.advance_delta(step, replica),
             false => Ok(()),
         }
     }
@@ -88,49 +80,43 @@ impl Primary {
     /// delta instead of records.
     fn respond_to_subscription(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         subscribe: Subscribe,
         allow_delta: bool,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         let replica = subscribe.copy;
-        let (cut, mut mode) = self.log.compare_logs(local, context, &subscribe)?;
+        let (cut, mut mode) = self.log.compare_logs(step, &subscribe)?;
         // A follower that failed a scrub must be rebuilt: its objects are no base for records or a delta.
         let is_rebuilding = subscribe.copying.is_some() && subscribe.delta_since.is_none();
         // A member of the in-sync set keeps its contents until the managers can do without it.
         let may_rebuild =
-            local.assignment().joining.contains(&replica) || local.may_demote(replica);
+            step.local.assignment().joining.contains(&replica) || step.local.may_demote(replica);
         let sends_records = mode == BranchMode::Records;
         if sends_records && self.scrubs.update_rebuild(replica, is_rebuilding) && may_rebuild {
             mode = BranchMode::Rebuild;
         }
         let (log, tracker) = (&self.log, &self.tracker);
-        let held = self
-            .trimming
-            .held_for_transfer(local, context, log, tracker);
+        let held = self.trimming.held_for_transfer(step, log, tracker);
         let allow_delta = allow_delta && self.serving && held.is_none();
         let offer = match allow_delta && mode == BranchMode::Records {
-            true => self
-                .deltas
-                .offer(local, context, log, tracker, &subscribe)?,
+            true => self.deltas.offer(step, log, tracker, &subscribe)?,
             false => Offer::Records,
         };
         let feed = match offer {
             Offer::Delta | Offer::Later => {
-                self.register(local, &subscribe, Feed::Chunks);
-                return self.advance_delta(local, context, replica, out);
+                self.register(step.local, &subscribe, Feed::Chunks);
+                return self.advance_delta(step, replica);
             }
             Offer::RecordsForNow => Feed::RecordsForNow,
             Offer::Records => Feed::Records,
         };
         self.deltas.forget(replica);
         if mode == BranchMode::Records {
-            self.register(local, &subscribe, feed);
+            self.register(step.local, &subscribe, feed);
         }
         if mode == BranchMode::Rebuild {
             self.tracker.on_rebuild(replica);
-            self.joining.on_rebuild(local, replica, out);
+            self.joining.on_rebuild(step, replica);
         }
         let branch = Branch {
             epoch: self.epoch(),
@@ -138,54 +124,32 @@ impl Primary {
             cut,
             mode,
         };
-        out.push(Effect::Send {
-            to: replica.node,
-            message: Message::Branch(branch),
-        });
-        self.replicate(local, context, out)?;
-        self.on_follower_progress(local, context, out)
+        step.send(replica.node, Message::Branch(branch));
+        self.replicate(step)?;
+        self.on_follower_progress(step)
     }
 
     // ---- followers that are far behind
 
-    pub(super) fn send_chunks(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    pub(super) fn send_chunks(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
         let (log, tracker, trimming) = (&self.log, &self.tracker, &self.trimming);
         let streams = &mut self.streams;
-        snapshot::send_chunks(local, context, log, tracker, trimming, streams, out)
+        snapshot::send_chunks(step, log, tracker, trimming, streams)
     }
 
     /// Runs one step of each delta in progress.
-    pub(super) fn advance_deltas(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
+    pub(super) fn advance_deltas(&mut self, step: &mut Step<'_>) -> Result<(), StepDown> {
         for replica in self.deltas.copies() {
-            self.advance_delta(local, context, replica, out)?;
+            self.advance_delta(step, replica)?;
         }
-        self.deltas.withdraw_demotions(local, out);
+        self.deltas.withdraw_demotions(step);
         Ok(())
     }
 
-    fn advance_delta(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        replica: ReplicaId,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
+    fn advance_delta(&mut self, step: &mut Step<'_>, replica: ReplicaId) -> Result<(), StepDown> {
         let (log, tracker) = (&self.log, &self.tracker);
-        match self
-            .deltas
-            .advance(local, context, log, tracker, replica, out)?
-        {
-            Some(subscribe) => self.respond_to_subscription(local, context, subscribe, false, out),
+        match self.deltas.advance(step, log, tracker, replica)? {
+            Some(subscribe) => self.respond_to_subscription(step, subscribe, false),
             None => Ok(()),
         }
     }

@@ -5,8 +5,7 @@
 //! lookup for its dedup entry.
 
 use crate::record::expiry::{ClientState, client_state_id};
-use crate::shard::effect::Context;
-use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -29,34 +28,19 @@ struct SequenceRange {
 
 impl ClientSequences {
     /// Returns whether the request may already have a dedup entry, and assumes from now on that it has one.
-    pub fn observe(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        id: RequestId,
-    ) -> Result<bool, StoreError> {
-        let range = self.load(local, context, id.client)?;
+    pub fn observe(&mut self, step: &Step<'_>, id: RequestId) -> Result<bool, StoreError> {
+        let range = self.load(step, id.client)?;
         let may_have = id.sequence <= range.newest;
         range.newest = range.newest.max(id.sequence);
         Ok(may_have)
     }
 
-    pub fn may_have_entry(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        id: RequestId,
-    ) -> Result<bool, StoreError> {
-        Ok(id.sequence <= self.load(local, context, id.client)?.newest)
+    pub fn may_have_entry(&mut self, step: &Step<'_>, id: RequestId) -> Result<bool, StoreError> {
+        Ok(id.sequence <= self.load(step, id.client)?.newest)
     }
 
-    pub fn floor(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        client: ClientId,
-    ) -> Result<Sequence, StoreError> {
-        Ok(self.load(local, context, client)?.floor)
+    pub fn floor(&mut self, step: &Step<'_>, client: ClientId) -> Result<Sequence, StoreError> {
+        Ok(self.load(step, client)?.floor)
     }
 
     /// Raises a client's floor, for an expiry record that is about to be logged.
@@ -85,8 +69,7 @@ impl ClientSequences {
 
     fn load(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         client: ClientId,
     ) -> Result<&mut SequenceRange, StoreError> {
         if self.clients.len() >= CLIENTS_MAX && !self.clients.contains_key(&client) {
@@ -95,11 +78,11 @@ impl ClientSequences {
         match self.clients.entry(client) {
             Entry::Occupied(range) => Ok(range.into_mut()),
             Entry::Vacant(slot) => {
-                let state = local.dedup(context, client_state_id(client))?;
+                let state = step.dedup(client_state_id(client))?;
                 let floor = state.map_or(Sequence(0), |(_, entry)| {
                     ClientState::from_entry(&entry).floor
                 });
-                let newest = local.newest_sequence(context, client)?;
+                let newest = step.local.newest_sequence(step.context, client)?;
                 Ok(slot.insert(SequenceRange { floor, newest }))
             }
         }

@@ -9,8 +9,9 @@
 use super::additions::PendingAdditions;
 use super::tracker::Tracker;
 use crate::assignment::InSyncSet;
-use crate::shard::effect::{AssignmentRequest, Context, Effect};
+use crate::shard::effect::{AssignmentRequest, Effect};
 use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::time::Instant;
 use std::collections::BTreeSet;
 use understudy_proto::{LogPosition, ReplicaId, Revision};
@@ -75,32 +76,25 @@ impl InSyncChanges {
 
     /// Requests the removal of stuck members, and the addition of replicas that have caught up. Called once per
     /// heartbeat interval. `start` is the epoch's first record.
-    pub fn maintain(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        start: LogPosition,
-        tracker: &Tracker,
-        out: &mut Vec<Effect>,
-    ) {
-        let Some(set) = local.in_sync_set() else {
+    pub fn maintain(&mut self, step: &mut Step<'_>, start: LogPosition, tracker: &Tracker) {
+        self.drop_stuck(step, start, tracker);
+        let Some(set) = step.local.in_sync_set() else {
             return;
         };
-        self.drop_stuck(local, context, start, tracker, out);
         // An earlier primary may have committed more than this one knows, but nothing after the epoch start.
-        let target = local.committed().map_or(start, |at| at.max(start));
+        let target = step.local.committed().map_or(start, |at| at.max(start));
         let previous = std::mem::replace(&mut self.last_target, target).max(start);
-        let progresses = |copy| tracker.is_progressing(local, copy, context.now);
+        let progresses = |copy| tracker.is_progressing(step.local, copy, step.now);
         // Under load, a slightly slower replica never catches up completely. So it becomes required when it is close,
         // and from then on no commit can pass it.
         let is_near = |copy: &ReplicaId| {
             !set.members.contains(copy) && progresses(*copy) && tracker.durable(*copy) >= previous
         };
-        self.adding.begin(local, context, start.epoch, is_near);
-        let (epoch, revision) = (start.epoch, local.assignment().revision);
+        self.adding.begin(step, start.epoch, is_near);
+        let (epoch, revision) = (start.epoch, step.local.assignment().revision);
         let caught_up = |copy| tracker.durable(copy) >= target;
         for copy in self.adding.poll_requests(caught_up, progresses) {
-            out.push(Effect::Request(AssignmentRequest::AddInSync {
+            step.out.push(Effect::Request(AssignmentRequest::AddInSync {
                 epoch,
                 revision,
                 copy,
@@ -108,27 +102,21 @@ impl InSyncChanges {
         }
     }
 
-    fn drop_stuck(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        start: LogPosition,
-        tracker: &Tracker,
-        out: &mut Vec<Effect>,
-    ) {
-        let members = local.in_sync_set().map(|set| &set.members);
-        let (epoch, revision) = (start.epoch, local.assignment().revision);
+    fn drop_stuck(&mut self, step: &mut Step<'_>, start: LogPosition, tracker: &Tracker) {
+        let members = step.local.in_sync_set().map(|set| &set.members);
+        let (epoch, revision) = (start.epoch, step.local.assignment().revision);
         for copy in members.into_iter().flatten().copied() {
             let request = AssignmentRequest::DropInSync {
                 epoch,
                 revision,
                 copy,
             };
-            if copy != local.id() && tracker.is_stuck(local, copy, context.now) {
+            if copy != step.local.id() && tracker.is_stuck(step.local, copy, step.now) {
                 self.dropping.insert(copy);
-                out.push(Effect::Request(request));
+                step.out.push(Effect::Request(request));
             } else {
-                out.extend(self.dropping.take(&copy).map(|_| Effect::Withdraw(request)));
+                step.out
+                    .extend(self.dropping.take(&copy).map(|_| Effect::Withdraw(request)));
             }
         }
     }

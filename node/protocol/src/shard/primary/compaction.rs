@@ -15,8 +15,8 @@
 
 use super::dedup_expiry::DedupExpiry;
 use crate::policy::CompactionRule;
-use crate::shard::effect::Context;
 use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::time::{Duration, Instant};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -50,32 +50,27 @@ impl Compactions {
     }
 
     /// Advances the compactions. Returns whether more of the log was released.
-    pub fn poll(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        expiry: &mut DedupExpiry,
-    ) -> bool {
-        let Some(rule) = context.clients.compaction_rule(local.shard()) else {
+    pub fn poll(&mut self, step: &Step<'_>, expiry: &mut DedupExpiry) -> bool {
+        let Some(rule) = step.clients.compaction_rule(step.shard()) else {
             self.next_poll = None;
             return false;
         };
-        self.next_poll = Some(context.now.next_beat(POLL_EVERY));
-        if let Some(first_kept) = read_first_kept(local, context, &rule)
+        self.next_poll = Some(step.now.next_beat(POLL_EVERY));
+        if let Some(first_kept) = read_first_kept(step, &rule)
             && first_kept > self.newest
             && self.delayed.len() < DELAYED_MAX
         {
             self.newest = first_kept;
-            self.delayed.push_back((first_kept, context.now));
+            self.delayed.push_back((first_kept, step.now));
         }
         let newest_due = |delay: Duration| {
             self.delayed
                 .iter()
-                .rfind(|(_, at)| context.now.since(*at) >= delay)
+                .rfind(|(_, at)| step.now.since(*at) >= delay)
                 .map(|(version, _)| *version)
         };
         let released = newest_due(rule.delay)
-            .and_then(|first_kept| position_before(local, first_kept))
+            .and_then(|first_kept| position_before(step.local, first_kept))
             .max(self.released);
         if !expiry.is_sweeping()
             && let Some(first_kept) = newest_due(rule.outcome_delay.max(rule.delay))
@@ -88,13 +83,12 @@ impl Compactions {
 }
 
 /// Returns `None` if the object is unreadable or names a future version. Keeping the log is always safe.
-fn read_first_kept(
-    local: &LocalReplica,
-    context: &Context<'_>,
-    rule: &CompactionRule,
-) -> Option<Version> {
+fn read_first_kept(step: &Step<'_>, rule: &CompactionRule) -> Option<Version> {
     let keys = [Bytes::from_static(rule.key)];
-    let read = local.read_objects(context, &keys, true, None).ok()?;
+    let read = step
+        .local
+        .read_objects(step.context, &keys, true, None)
+        .ok()?;
     let end = read.token.version;
     (rule.first_kept)(read.objects.first()?.as_ref(), end).filter(|first| *first <= end)
 }

@@ -11,8 +11,8 @@ use crate::computed::{Call, Computed, State};
 use crate::object::Object;
 use crate::record::conflict::is_reserved;
 use crate::request::{Op, Precondition, Request};
-use crate::shard::effect::Context;
-use crate::shard::local::{LocalReplica, ReadBudget, storage_failure};
+use crate::shard::local::{ReadBudget, storage_failure};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -33,8 +33,7 @@ pub struct CallResult {
 
 /// The newest state of the shard, as presented to a function.
 struct NewestState<'a> {
-    local: &'a LocalReplica,
-    context: &'a Context<'a>,
+    step: &'a Step<'a>,
     next: LogPosition,
     budget: ReadBudget,
     /// The keys that the function read individually. They become preconditions.
@@ -47,16 +46,14 @@ struct NewestState<'a> {
 /// Calls the function, and fills in the request's operations and preconditions. The request can then run like any
 /// other.
 pub fn compute(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     log: &Log,
     call: &Call,
     request: &mut Request,
 ) -> Result<Result<CallResult, Failure>, StoreError> {
     let mut state = NewestState {
-        local,
-        context,
-        next: log.next_position(local),
+        step,
+        next: log.next_position(step.local),
         budget: ReadBudget {
             objects: COMPUTED_OBJECTS_MAX,
             bytes: COMPUTED_BYTES_MAX,
@@ -65,7 +62,7 @@ pub fn compute(
         read_objects: BTreeMap::new(),
         store_error: None,
     };
-    let functions = context.functions;
+    let functions = step.functions;
     // After a panic the state is discarded, so a partial change is never observed.
     let computed = catch_unwind(AssertUnwindSafe(|| {
         functions.call(&call.function, &call.input, &mut state)
@@ -217,7 +214,7 @@ impl State for NewestState<'_> {
             self.read_keys.push(key.clone());
             return Ok(seen.clone());
         }
-        let object = self.local.newest(self.context, key);
+        let object = self.step.newest(key);
         let object = self.record_error(object)?;
         if !self.budget.charge(key, object.as_ref()) {
             return Err(budget_exceeded());
@@ -247,7 +244,10 @@ impl State for NewestState<'_> {
             bytes: bytes.min(self.budget.bytes),
         };
         let mut left = granted;
-        let range = self.local.newest_range(self.context, from, to, &mut left);
+        let range = self
+            .step
+            .local
+            .newest_range(self.step.context, from, to, &mut left);
         let range = self.record_error(range)?;
         self.budget.objects -= granted.objects - left.objects;
         self.budget.bytes -= granted.bytes - left.bytes;

@@ -30,6 +30,7 @@ use crate::record::expiry::{
 };
 use crate::shard::effect::{ClientSession, Context};
 use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, VecDeque};
@@ -169,15 +170,11 @@ impl DedupExpiry {
         }
     }
 
-    fn shard_state(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<ShardState, StoreError> {
+    fn shard_state(&mut self, step: &Step<'_>) -> Result<ShardState, StoreError> {
         if let Some(state) = self.shard {
             return Ok(state);
         }
-        let state = shard_state(local, context)?;
+        let state = shard_state(step)?;
         self.shard = Some(state);
         Ok(state)
     }
@@ -214,38 +211,28 @@ impl DedupExpiry {
     }
 
     /// Scans some entries, and returns the body of a record that expires them, or `None` if none expire.
-    pub fn scan(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<Option<ExpiryBody>, StoreError> {
+    pub fn scan(&mut self, step: &Step<'_>) -> Result<Option<ExpiryBody>, StoreError> {
         // The work that has waited longer goes first, so that neither starves on a slow disk.
         let sessions_at = self.next_session_scan_at();
         if sessions_at <= self.keys.next_step_at().unwrap_or(sessions_at)
-            && let Some(body) = self.scan_sessions(local, context)?
+            && let Some(body) = self.scan_sessions(step)?
         {
             return Ok(Some(body));
         }
-        match self.keys.step(local, context)? {
-            None if context.now >= self.next_session_scan_at() => {
-                self.scan_sessions(local, context)
-            }
+        match self.keys.advance(step)? {
+            None if step.now >= self.next_session_scan_at() => self.scan_sessions(step),
             body => Ok(body),
         }
     }
 
-    fn scan_sessions(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<Option<ExpiryBody>, StoreError> {
-        self.next = context.now.next_beat(local.interval());
-        self.retention = context.clients.dedup_retention(local.shard());
-        self.sample_age(local.visible(), context.now);
+    fn scan_sessions(&mut self, step: &Step<'_>) -> Result<Option<ExpiryBody>, StoreError> {
+        self.next = step.now.next_beat(step.interval());
+        self.retention = step.clients.dedup_retention(step.shard());
+        self.sample_age(step.local.visible(), step.now);
         let mut expired: Vec<ClientExpiry> = Vec::new();
         let mut budget = SCAN_BYTES;
         while budget > 0 {
-            let Some(scan) = self.next_scan(local, context, &mut budget)? else {
+            let Some(scan) = self.next_scan(step, &mut budget)? else {
                 break;
             };
             if expired.iter().any(|client| client.client == scan.client) {
@@ -253,7 +240,7 @@ impl DedupExpiry {
                 self.scan = Some(scan);
                 break;
             }
-            expired.extend(self.continue_scan(local, context, scan, &mut budget)?);
+            expired.extend(self.continue_scan(step, scan, &mut budget)?);
         }
         if expired.is_empty() {
             return Ok(None);
@@ -263,8 +250,8 @@ impl DedupExpiry {
             self.forget(client);
         }
         Ok(Some(ExpiryBody {
-            sessions: context.clients.revision(),
-            before: shard_entry(local, context)?,
+            sessions: step.clients.revision(),
+            before: shard_entry(step)?,
             clients: expired,
         }))
     }
@@ -288,27 +275,26 @@ impl DedupExpiry {
     /// Returns the scan in progress, or starts the scan of the next client.
     fn next_scan(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         budget: &mut usize,
     ) -> Result<Option<ClientScan>, StoreError> {
         *budget = budget.saturating_sub(CLIENT_SCAN_COST);
         if let Some(scan) = self.scan.take() {
             return Ok(Some(scan));
         }
-        if self.sweep.is_none() && context.now >= self.next_sweep {
+        if self.sweep.is_none() && step.now >= self.next_sweep {
             self.sweep = Some(None);
         }
         let sweeps = !self.swept_last || self.due.is_empty();
         self.swept_last = sweeps;
         let swept = match sweeps {
-            true => self.advance_sweep(local, context, budget)?,
+            true => self.advance_sweep(step, budget)?,
             false => None,
         };
         let Some(client) = swept.or_else(|| self.next_due()) else {
             return Ok(None);
         };
-        let ended = context.clients.session(client) == ClientSession::Ended;
+        let ended = step.clients.session(client) == ClientSession::Ended;
         let mut scan = self.start_scan(client, ended);
         if swept.is_some() {
             // The sweep recounts, because reconciled orphans were not counted. It also checks the age of the first
@@ -322,11 +308,10 @@ impl DedupExpiry {
     /// clients of a day have exited and left one entry, so one read passes many of them.
     fn advance_sweep(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         budget: &mut usize,
     ) -> Result<Option<ClientId>, StoreError> {
-        let (shard, generation) = (local.shard(), local.generation());
+        let (shard, generation) = (step.shard(), step.local.generation());
         let mut bytes = SWEEP_PAGE_BYTES;
         while let Some(after) = self.sweep {
             let last = RequestId {
@@ -334,7 +319,7 @@ impl DedupExpiry {
                 client: after.unwrap_or(shard_state_id().client),
                 sequence: Sequence(u64::MAX),
             };
-            let page = context
+            let page = step
                 .stored
                 .dedup_after(shard, generation, Some(last), bytes)?;
             let mut clients = Vec::from_iter(page.items.chunk_by(|a, b| a.0.client == b.0.client));
@@ -349,13 +334,13 @@ impl DedupExpiry {
                     break;
                 }
                 self.sweep = Some(Some(client));
-                if is_partial || self.needs_scan(context, entries) {
+                if is_partial || self.needs_scan(step.context, entries) {
                     return Ok(Some(client));
                 }
             }
             if is_done {
                 self.sweep = None;
-                self.next_sweep = context.now + Duration(self.retention.age.0 / SWEEPS_PER_AGE);
+                self.next_sweep = step.now + Duration(self.retention.age.0 / SWEEPS_PER_AGE);
             }
             *budget = budget.saturating_sub(bytes);
             if *budget == 0 {
@@ -383,14 +368,13 @@ impl DedupExpiry {
     /// time.
     fn continue_scan(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         mut scan: ClientScan,
         budget: &mut usize,
     ) -> Result<Option<ClientExpiry>, StoreError> {
         let mut removed: Vec<(Sequence, DedupEntry)> = Vec::new();
-        let upto = expirable_upto(local);
-        let (retention, old) = (self.retention, self.old_upto(context.now));
+        let upto = expirable_upto(step.local);
+        let (retention, old) = (self.retention, self.old_upto(step.now));
         let compacted = self
             .compacted
             .filter(|(_, rule)| (rule.expires_outcomes_of)(scan.client));
@@ -400,8 +384,8 @@ impl DedupExpiry {
                 client: scan.client,
                 sequence: scan.after,
             };
-            let (shard, generation) = (local.shard(), local.generation());
-            let page = context
+            let (shard, generation) = (step.shard(), step.local.generation());
+            let page = step
                 .stored
                 .dedup_of_client(shard, generation, after, bytes)?;
             bytes = PAGE_BYTES;
@@ -411,7 +395,7 @@ impl DedupExpiry {
                 if let Some(expired) = scan.expired {
                     // The entry must stay if an in-flight batch replaces it, or if it is too recent to expire. All
                     // later entries then stay too.
-                    let held = entry.position > upto || local.is_dedup_in_flight(id);
+                    let held = entry.position > upto || step.local.is_dedup_in_flight(id);
                     none_held &= !held;
                     let expires = scan.expires(expired, id.sequence, &entry, &retention, old)
                         || compacted.is_some_and(|(version, _)| entry.position.version <= version);
@@ -453,7 +437,7 @@ impl DedupExpiry {
         } else {
             self.scan = Some(scan);
         }
-        let before = local.dedup(context, client_state_id(client))?;
+        let before = step.dedup(client_state_id(client))?;
         let before = before.map(|(_, entry)| entry);
         if removed.is_empty() && !(removes_client && before.is_some()) {
             return Ok(None);
@@ -575,19 +559,16 @@ pub(super) fn expirable_upto(local: &LocalReplica) -> LogPosition {
     cut.map_or(local.visible(), |cut| cut.min(local.visible()))
 }
 
-fn shard_state(local: &LocalReplica, context: &Context<'_>) -> Result<ShardState, StoreError> {
-    let entry = shard_entry(local, context)?;
+fn shard_state(step: &Step<'_>) -> Result<ShardState, StoreError> {
+    let entry = shard_entry(step)?;
     Ok(entry
         .as_ref()
         .map(ShardState::from_entry)
         .unwrap_or_default())
 }
 
-pub(super) fn shard_entry(
-    local: &LocalReplica,
-    context: &Context<'_>,
-) -> Result<Option<DedupEntry>, StoreError> {
-    let entry = local.dedup(context, shard_state_id())?;
+pub(super) fn shard_entry(step: &Step<'_>) -> Result<Option<DedupEntry>, StoreError> {
+    let entry = step.dedup(shard_state_id())?;
     Ok(entry.map(|(_, entry)| entry))
 }
 

@@ -23,9 +23,10 @@ use super::joining::too_far_behind;
 use super::log::Log;
 use super::tracker::Tracker;
 use crate::assignment::Assignment;
-use crate::shard::effect::{Context, Effect};
+use crate::shard::effect::Effect;
 use crate::shard::local::LocalReplica;
 use crate::shard::message::{Branch, BranchMode, Message, Subscribe};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::Instant;
 use scan::{ChangeSet, DeltaScan, ScanState};
@@ -102,50 +103,45 @@ impl Deltas {
     /// Chooses the catch-up method for a follower whose log is a prefix of this one.
     pub fn offer(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         log: &Log,
         tracker: &Tracker,
         subscribe: &Subscribe,
     ) -> Result<Offer, StoreError> {
-        let is_far = is_far_behind(local, subscribe.position, subscribe.copy);
+        let is_far = is_far_behind(step.local, subscribe.position, subscribe.copy);
         // A damaged primary may not be able to read what a delta needs.
-        if subscribe.copying.is_some() || !is_far || local.is_damaged() {
+        if subscribe.copying.is_some() || !is_far || step.local.is_damaged() {
             return Ok(Offer::Records);
         }
         // While a failover's orphans may still return (an open cut), no replica may drop the log after the divergence
         // point. A follower with orphans must submit them first.
-        if local.assignment().oldest_open_cut.is_some() {
+        if step.local.assignment().oldest_open_cut.is_some() {
             return Ok(Offer::RecordsForNow);
         }
         let Some(since) = subscribe.delta_since else {
             return Ok(Offer::Records);
         };
-        if !may_demote_for_delta(local, context, tracker, subscribe.copy)
-            || !is_on_log(local, context, log, since)?
-        {
+        if !may_demote_for_delta(step, tracker, subscribe.copy) || !is_on_log(step, log, since)? {
             return Ok(Offer::Records);
         }
-        Ok(self.register(local, subscribe, since, context.now))
+        Ok(self.register(step.local, subscribe, since, step.now))
     }
 
     /// Resumes a follower's partial delta. If too many scans are running, the follower retries later. Returns false if
     /// the delta cannot be resumed, after instructing the follower to discard it.
     pub fn resume(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         log: &Log,
         subscribe: &Subscribe,
         since: LogPosition,
-        out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
-        let is_on_log = is_on_log(local, context, log, since)?;
+        let is_on_log = is_on_log(step, log, since)?;
         match is_on_log {
             true => {
-                self.register(local, subscribe, since, context.now);
+                self.register(step.local, subscribe, since, step.now);
             }
-            false => refuse(subscribe, out),
+            false => refuse(subscribe, step.out),
         }
         Ok(is_on_log)
     }
@@ -211,39 +207,34 @@ impl Deltas {
     /// Runs one step of a follower's delta. Returns a subscription if the caller must serve it with records instead.
     pub fn advance(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         log: &Log,
         tracker: &Tracker,
         replica: ReplicaId,
-        out: &mut Vec<Effect>,
     ) -> Result<Option<Subscribe>, StoreError> {
         let Some(mut scan) = self.scans.remove(&replica) else {
             return Ok(None);
         };
-        let timeout = local.interval().scale(TIMEOUT_INTERVALS, 1);
-        if context.now.since(scan.last_seen) > timeout {
+        let timeout = step.interval().scale(TIMEOUT_INTERVALS, 1);
+        if step.now.since(scan.last_seen) > timeout {
             return Ok(None);
         }
         match scan.state.clone() {
-            ScanState::Log => scan.read_log(local, context)?,
-            ScanState::Measuring { after } => scan.measure(local, context, after)?,
+            ScanState::Log => scan.read_log(step)?,
+            ScanState::Measuring { after } => scan.measure(step, after)?,
             ScanState::Ready { .. } | ScanState::Records => {}
         }
         if let ScanState::Ready { since } = scan.state {
-            let is_joining = local.assignment().joining.contains(&replica);
-            let may_wait =
-                context.now.since(since) <= local.interval().scale(READY_WAIT_INTERVALS, 1);
-            if is_joining && scan.is_on_all_candidates(local, tracker, replica) {
-                scan.send_chunk(local, context, log, tracker, replica, out)?;
-            } else if !is_joining
-                && may_wait
-                && may_demote_for_delta(local, context, tracker, replica)
-            {
+            let is_joining = step.local.assignment().joining.contains(&replica);
+            let may_wait = step.now.since(since) <= step.interval().scale(READY_WAIT_INTERVALS, 1);
+            if is_joining && scan.is_on_all_candidates(step.local, tracker, replica) {
+                scan.send_chunk(step, log, tracker, replica)?;
+            } else if !is_joining && may_wait && may_demote_for_delta(step, tracker, replica) {
                 // Changes received in a delta cannot be undone, so the follower must not be a failover candidate.
                 // Demote it to joining first.
                 self.demoting.insert(replica);
-                out.push(Effect::Request(too_far_behind(local, replica)));
+                step.out
+                    .push(Effect::Request(too_far_behind(step.local, replica)));
             } else if !(is_joining && may_wait) {
                 // The managers did not respond, or another candidate has fallen behind or left since the follower
                 // subscribed.
@@ -258,7 +249,7 @@ impl Deltas {
         self.scans.insert(replica, scan);
         match fallback {
             Some(subscribe) if subscribe.copying.is_some() => {
-                refuse(&subscribe, out);
+                refuse(&subscribe, step.out);
                 Ok(None)
             }
             fallback => Ok(fallback),
@@ -266,9 +257,10 @@ impl Deltas {
     }
 
     /// Withdraws the demotion requests for followers that will not get a delta after all.
-    pub fn withdraw_demotions(&mut self, local: &LocalReplica, out: &mut Vec<Effect>) {
-        let withdraw = |copy| Effect::Withdraw(too_far_behind(local, copy));
-        out.extend(self.take_obsolete().into_iter().map(withdraw));
+    pub fn withdraw_demotions(&mut self, step: &mut Step<'_>) {
+        let withdraw = |copy| Effect::Withdraw(too_far_behind(step.local, copy));
+        step.out
+            .extend(self.take_obsolete().into_iter().map(withdraw));
     }
 
     /// Removes and returns the followers whose demotion is no longer needed.
@@ -298,43 +290,29 @@ pub fn is_far_behind(local: &LocalReplica, position: LogPosition, replica: Repli
 
 /// Whether the follower is a joining replica, or may be demoted to one for a delta. A demotion must leave another
 /// candidate that is responsive and nearly up to date.
-fn may_demote_for_delta(
-    local: &LocalReplica,
-    context: &Context<'_>,
-    tracker: &Tracker,
-    replica: ReplicaId,
-) -> bool {
-    let assignment = local.assignment();
+fn may_demote_for_delta(step: &Step<'_>, tracker: &Tracker, replica: ReplicaId) -> bool {
+    let assignment = step.local.assignment();
     if assignment.joining.contains(&replica) {
         return true;
     }
     // Without the managers, the follower would wait for its demotion while falling further behind. A stopping node
     // waits for the follower only briefly.
-    if !context
-        .lease
-        .holds(local.shard(), assignment.epoch, context.now)
-        || context.lease.is_retired()
-    {
+    if !step.lease.holds(step.shard(), assignment.epoch, step.now) || step.lease.is_retired() {
         return false;
     }
     let near = |other: &ReplicaId| {
-        tracker.is_progressing(local, *other, context.now)
-            && !is_far_behind(local, tracker.durable(*other), *other)
+        tracker.is_progressing(step.local, *other, step.now)
+            && !is_far_behind(step.local, tracker.durable(*other), *other)
     };
     let others = assignment.secondaries.iter();
-    let mut others = others.filter(|other| **other != replica && **other != local.id());
+    let mut others = others.filter(|other| **other != replica && **other != step.local.id());
     others.any(near)
 }
 
 /// Whether a position that a follower reported is in the retained, visible part of this log.
-fn is_on_log(
-    local: &LocalReplica,
-    context: &Context<'_>,
-    log: &Log,
-    position: LogPosition,
-) -> Result<bool, StoreError> {
-    let inside = local.base() <= position && position <= local.visible();
-    Ok(inside && log.checksum_at(local, context, position)?.is_some())
+fn is_on_log(step: &Step<'_>, log: &Log, position: LogPosition) -> Result<bool, StoreError> {
+    let inside = step.local.base() <= position && position <= step.local.visible();
+    Ok(inside && log.checksum_at(step, position)?.is_some())
 }
 
 /// Instructs the follower to discard its staged delta, and to resubscribe from its live contents.

@@ -5,8 +5,7 @@
 //! the index. The cache remembers how far the index has been read, so later reads do not skip the same keys again.
 
 use crate::record::Record;
-use crate::shard::effect::Context;
-use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::ttl::{INDEX_PREFIX, is_index_key, parse_index_key};
 use bytes::Bytes;
@@ -63,13 +62,11 @@ impl Upcoming {
     }
 
     /// Caches the next page of the index.
-    pub fn read_page(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<(), StoreError> {
+    pub fn read_page(&mut self, step: &Step<'_>) -> Result<(), StoreError> {
         if let Some(after) = &self.read_upto {
-            let (entries, read_upto) = local.newest_keys_after(context, after, PAGE_BYTES)?;
+            let (entries, read_upto) =
+                step.local
+                    .newest_keys_after(step.context, after, PAGE_BYTES)?;
             self.entries.extend(entries);
             self.read_upto = read_upto;
         }
@@ -77,14 +74,9 @@ impl Upcoming {
     }
 
     /// Returns the keys of the next objects that are due at `by_ms`, except those that an earlier call returned.
-    pub fn take_soon_due(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        by_ms: u64,
-    ) -> Result<Vec<Bytes>, StoreError> {
+    pub fn take_soon_due(&mut self, step: &Step<'_>, by_ms: u64) -> Result<Vec<Bytes>, StoreError> {
         if self.entries.len() < ENTRIES_MAX / 2 && self.may_lack_due(by_ms) {
-            self.read_page(local, context)?;
+            self.read_page(step)?;
         }
         let mut keys = Vec::new();
         let rest = self

@@ -7,8 +7,8 @@
 use super::pending_bytes::with_overhead;
 use super::tracker::Tracker;
 use super::write::refuse;
-use crate::shard::effect::{Caller, Context, Effect, HandOver, SealedReplica, Write};
-use crate::shard::local::LocalReplica;
+use crate::shard::effect::{Caller, Effect, HandOver, SealedReplica, Write};
+use crate::shard::step::Step;
 use crate::time::Instant;
 use understudy_proto::Epoch;
 use understudy_proto::limits::SHARD_MAILBOX_MAX;
@@ -105,25 +105,20 @@ impl HandingOver {
 
     /// Completes the hand-over if the target has the whole log and all accepted writes are settled. Aborts it at the
     /// deadline.
-    pub fn advance(
-        &mut self,
-        local: &LocalReplica,
-        tracker: &Tracker,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> HandOverStatus {
-        let now = context.now;
+    pub fn advance(&mut self, step: &mut Step<'_>, tracker: &Tracker) -> HandOverStatus {
+        let now = step.now;
         let Some(active) = &mut self.active else {
             return HandOverStatus::NotYet;
         };
-        let position = local.position();
+        let position = step.local.position();
         // This primary responds to the writes that it accepted, unless they cannot commit.
-        let settled = local.too_few_in_sync() || local.committed().is_none_or(|at| at >= position);
-        let has_time = now < active.others_deadline || context.lease.is_retired();
-        let awaits_others = has_time && tracker.has_lagging_candidate(local, now);
+        let settled =
+            step.local.too_few_in_sync() || step.local.committed().is_none_or(|at| at >= position);
+        let has_time = now < active.others_deadline || step.lease.is_retired();
+        let awaits_others = has_time && tracker.has_lagging_candidate(step.local, now);
         // In a change of mode, the primary can be its own target.
-        let target_end = match active.plan.to == local.id() {
-            true => local.durable(),
+        let target_end = match active.plan.to == step.local.id() {
+            true => step.local.durable(),
             false => tracker.durable(active.plan.to),
         };
         if settled && !awaits_others && target_end >= position {
@@ -133,16 +128,16 @@ impl HandingOver {
             return HandOverStatus::NotYet;
         }
         let active = self.active.take().expect("checked above");
-        respond_not_handed_over(active.callers, out);
+        respond_not_handed_over(active.callers, step.out);
         HandOverStatus::TimedOut(active.held)
     }
 
     /// Fails the hand-over and the held writes, because the primary is stepping down.
-    pub fn abort(self, local: &LocalReplica, out: &mut Vec<Effect>) {
+    pub fn abort(self, step: &mut Step<'_>) {
         if let Some(active) = self.active {
-            respond_not_handed_over(active.callers, out);
+            respond_not_handed_over(active.callers, step.out);
             for write in active.held {
-                refuse(write.caller, local.not_primary(), out);
+                refuse(write.caller, step.local.not_primary(), step.out);
             }
         }
     }

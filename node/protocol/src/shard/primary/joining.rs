@@ -17,8 +17,9 @@
 //! the request.
 
 use super::tracker::{RECENT_INTERVALS, Tracker};
-use crate::shard::effect::{AssignmentRequest, Context, Effect};
+use crate::shard::effect::{AssignmentRequest, Effect};
 use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::time::Instant;
 use std::collections::{BTreeSet, VecDeque};
 use understudy_proto::{LogPosition, ReplicaId};
@@ -42,10 +43,11 @@ impl Joining {
     }
 
     /// Requests the demotion of a secondary that needs a snapshot. It cannot be a secondary during the transfer.
-    pub fn on_rebuild(&mut self, local: &LocalReplica, replica: ReplicaId, out: &mut Vec<Effect>) {
-        if local.assignment().secondaries.contains(&replica) {
+    pub fn on_rebuild(&mut self, step: &mut Step<'_>, replica: ReplicaId) {
+        if step.local.assignment().secondaries.contains(&replica) {
             self.demotions.0.insert(replica);
-            out.push(Effect::Request(too_far_behind(local, replica)));
+            step.out
+                .push(Effect::Request(too_far_behind(step.local, replica)));
         }
     }
 
@@ -59,39 +61,33 @@ impl Joining {
 
     /// Requests that joining replicas that have caught up become secondaries, and that secondaries that must rejoin are
     /// demoted.
-    pub fn maintain(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        tracker: &mut Tracker,
-        out: &mut Vec<Effect>,
-    ) {
-        let assignment = local.assignment();
+    pub fn maintain(&mut self, step: &mut Step<'_>, tracker: &mut Tracker) {
+        let assignment = step.local.assignment();
         let (epoch, revision) = (assignment.epoch, assignment.revision);
-        let has_managers = context.lease.holds(local.shard(), epoch, context.now);
-        let now = context.now;
+        let has_managers = step.lease.holds(step.shard(), epoch, step.now);
+        let now = step.now;
         for replica in assignment.joining.iter().copied() {
             if has_managers
                 && !assignment.leaving.contains(&replica)
-                && !tracker.has_older_assignment(local, replica)
-                && self.is_near(local, tracker, replica)
-                && all_can_undo(local, now, replica, tracker)
+                && !tracker.has_older_assignment(step.local, replica)
+                && self.is_near(step.local, tracker, replica)
+                && all_can_undo(step.local, now, replica, tracker)
             {
-                tracker.start_completing(local, replica);
+                tracker.start_completing(step.local, replica);
             } else {
                 tracker.cancel_completing(replica);
             }
             if tracker.request_completion(replica) {
-                out.push(Effect::Request(AssignmentRequest::Complete {
+                step.out.push(Effect::Request(AssignmentRequest::Complete {
                     epoch,
                     revision,
                     copy: replica,
                 }));
             }
         }
-        let mut to_demote = stuck_secondaries(local, now, tracker);
-        to_demote.extend(secondaries(local).filter(|replica| tracker.is_rebuilding(*replica)));
-        self.demotions.update(local, to_demote, out);
+        let mut to_demote = stuck_secondaries(step.local, now, tracker);
+        to_demote.extend(secondaries(step.local).filter(|replica| tracker.is_rebuilding(*replica)));
+        self.demotions.update(step, to_demote);
     }
 
     /// Whether the replica has everything that was durable here a few pulses ago, and the log still has the rest. Under
@@ -112,16 +108,13 @@ impl Demotions {
     /// Requests the demotion of `copies`, and withdraws the requests for all others. A request may reach the managers
     /// late, when the replica has caught up and is the only failover candidate. If a withdrawn request still has
     /// another reason, it is soon sent again.
-    pub fn update(
-        &mut self,
-        local: &LocalReplica,
-        copies: BTreeSet<ReplicaId>,
-        out: &mut Vec<Effect>,
-    ) {
-        let request = |copy: &ReplicaId| too_far_behind(local, *copy);
+    pub fn update(&mut self, step: &mut Step<'_>, copies: BTreeSet<ReplicaId>) {
+        let request = |copy: &ReplicaId| too_far_behind(step.local, *copy);
         let obsolete = self.0.difference(&copies).copied();
-        out.extend(obsolete.map(|copy| Effect::Withdraw(request(&copy))));
-        out.extend(copies.iter().map(request).map(Effect::Request));
+        step.out
+            .extend(obsolete.map(|copy| Effect::Withdraw(request(&copy))));
+        step.out
+            .extend(copies.iter().map(request).map(Effect::Request));
         self.0 = copies;
     }
 }

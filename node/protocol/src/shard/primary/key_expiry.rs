@@ -31,6 +31,7 @@ use crate::record::expiry::{
 };
 use crate::shard::effect::Context;
 use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::{Duration, Instant};
 use std::collections::VecDeque;
@@ -109,7 +110,7 @@ impl KeyExpiry {
         self.next_mark.get_or_insert(Instant::ZERO);
     }
 
-    /// Returns the time from which `step` has work, or `None` if the shard has no keys.
+    /// Returns the time from which `advance` has work, or `None` if the shard has no keys.
     pub fn next_step_at(&self) -> Option<Instant> {
         match self.clock.is_none() || self.sweep.is_some() {
             true => Some(self.next_step),
@@ -119,45 +120,41 @@ impl KeyExpiry {
 
     /// Returns the body of a record that logs a mark or expires keys, or `None` if there is nothing to log. The caller
     /// must log the record. All reads precede the changes that assume so.
-    pub fn step(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<Option<ExpiryBody>, StoreError> {
-        if self.next_step_at().is_none_or(|at| context.now < at) {
+    pub fn advance(&mut self, step: &Step<'_>) -> Result<Option<ExpiryBody>, StoreError> {
+        if self.next_step_at().is_none_or(|at| step.now < at) {
             return Ok(None);
         }
-        self.next_step = context.now.next_beat(local.interval());
-        let age = context.clients.dedup_retention(local.shard()).age;
+        self.next_step = step.now.next_beat(step.interval());
+        let age = step.clients.dedup_retention(step.shard()).age;
         if self.clock.is_none() {
-            let clock = ShardClock::load(local, context)?;
-            if has_keys(local, context)? {
-                self.next_mark = Some(context.now);
+            let clock = ShardClock::load(step.local, step.context)?;
+            if has_keys(step)? {
+                self.next_mark = Some(step.now);
             }
             self.clock = Some(clock);
         }
-        let is_mark_due = self.next_mark.is_some_and(|at| context.now >= at);
+        let is_mark_due = self.next_mark.is_some_and(|at| step.now >= at);
         if !is_mark_due && self.sweep.is_none() {
             return Ok(None);
         }
-        let before = shard_entry(local, context)?;
+        let before = shard_entry(step)?;
         // Once a sweep has found keys, `has_keys` might step over all those that were just removed.
         let start = client_state_id(ClientId::FIRST_KEYED);
         let found_keys = self.sweep.as_ref().is_some_and(|it| it.after != start);
-        let needs_mark = is_mark_due && (found_keys || has_keys(local, context)?);
-        let mut clients = self.continue_sweep(local, context, age)?;
+        let needs_mark = is_mark_due && (found_keys || has_keys(step)?);
+        let mut clients = self.continue_sweep(step, age)?;
         if is_mark_due {
             // The store shows a new key only after a moment, so the next step checks again.
             let may_have_keys = std::mem::take(&mut self.has_new_keys) || needs_mark;
             let interval = Duration(age.0 / SWEEPS_PER_AGE).min(MARK_INTERVAL_MAX);
-            let is_settled = local.position() == local.visible();
-            self.next_mark = (may_have_keys || !is_settled).then(|| context.now + interval);
+            let is_settled = step.local.position() == step.local.visible();
+            self.next_mark = (may_have_keys || !is_settled).then(|| step.now + interval);
         }
         if needs_mark && let Some(clock) = &mut self.clock {
-            clients.extend(clock.mark(local.position().version, context.now, age));
-            let upto = self.expired_upto(local, context.now, age);
+            clients.extend(clock.mark(step.local.position().version, step.now, age));
+            let upto = self.expired_upto(step.local, step.now, age);
             if self.sweep.is_none() && upto > self.swept_upto {
-                self.start_sweep(upto, context.now);
+                self.start_sweep(upto, step.now);
             }
         }
         clients.sort_by_key(|client| client.client);
@@ -188,20 +185,19 @@ impl KeyExpiry {
     /// Reads the sweep's next page, and returns the keys in it that expire.
     fn continue_sweep(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         age: Duration,
     ) -> Result<Vec<ClientExpiry>, StoreError> {
-        let upto = self.expired_upto(local, context.now, age);
+        let upto = self.expired_upto(step.local, step.now, age);
         let Some(sweep) = &mut self.sweep else {
             return Ok(Vec::new());
         };
         // A cut may have opened since the sweep began. A later sweep then has to repeat the rest.
         self.swept_upto = self.swept_upto.min(upto);
-        let (shard, generation) = (local.shard(), local.generation());
+        let (shard, generation) = (step.shard(), step.local.generation());
         let bytes = std::mem::take(&mut sweep.new_keys) * SWEEP_BYTES_PER_NEW_KEY;
         let bytes = bytes.clamp(SWEEP_BYTES_MIN, SWEEP_BYTES_MAX);
-        let page = context
+        let page = step
             .stored
             .old_dedup(shard, generation, sweep.after, upto, bytes)?;
         let work = page
@@ -209,19 +205,24 @@ impl KeyExpiry {
             .len()
             .max(page.scanned.div_ceil(SCANNED_PER_WORK));
         sweep.work_owed = sweep.work_owed.saturating_sub(work);
-        sweep.stepped_at = context.now;
+        sweep.stepped_at = step.now;
         match page.next {
             Some(next) => sweep.after = next,
             None => self.sweep = None,
         }
-        let (mut expired, expirable) = (Vec::new(), expirable_upto(local));
+        let (mut expired, expirable) = (Vec::new(), expirable_upto(step.local));
         for (id, entry) in page.items {
             // The operator may still apply a write that is in conflict, so its retry must not run.
             let is_decided = |fate| fate != Fate::InConflict;
-            if !id.client.is_keyed() || !local.fate(context, id, &entry).is_ok_and(is_decided) {
+            if !id.client.is_keyed()
+                || !step
+                    .local
+                    .fate(step.context, id, &entry)
+                    .is_ok_and(is_decided)
+            {
                 continue;
             }
-            if entry.position > expirable || local.is_dedup_in_flight(id) {
+            if entry.position > expirable || step.local.is_dedup_in_flight(id) {
                 // The entry is after a cut of an earlier epoch, or the stored one is outdated. A later sweep decides.
                 self.swept_upto = Version::ZERO;
             } else {
@@ -247,11 +248,12 @@ pub fn has_lost_keys(local: &LocalReplica, context: &Context<'_>) -> Result<bool
 }
 
 /// Whether any key has yet to expire.
-fn has_keys(local: &LocalReplica, context: &Context<'_>) -> Result<bool, StoreError> {
+fn has_keys(step: &Step<'_>) -> Result<bool, StoreError> {
     let after = Some(client_state_id(ClientId::FIRST_KEYED));
-    let (shard, generation) = (local.shard(), local.generation());
-    let page = context.stored.dedup_after(shard, generation, after, 1)?;
-    Ok(page.items.iter().any(|(id, _)| id.client.is_keyed()) || has_lost_keys(local, context)?)
+    let (shard, generation) = (step.shard(), step.local.generation());
+    let page = step.stored.dedup_after(shard, generation, after, 1)?;
+    Ok(page.items.iter().any(|(id, _)| id.client.is_keyed())
+        || has_lost_keys(step.local, step.context)?)
 }
 
 impl ShardClock {

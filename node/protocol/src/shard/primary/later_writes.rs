@@ -9,8 +9,7 @@ mod marks;
 pub use marks::{Mark, Marks, Unknown, prefix_marker};
 
 use crate::record::Record;
-use crate::shard::effect::Context;
-use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use understudy_proto::{LogPosition, Version};
 
@@ -53,26 +52,18 @@ impl LaterWrites {
     }
 
     /// Reads one more step of the log after `to`. Returns true when the index has those records, or never will.
-    pub fn extend_to(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        to: LogPosition,
-    ) -> Result<bool, StoreError> {
-        let covered_after = *self.after.get_or_insert(local.position());
-        if covered_after <= to || to < local.base() {
+    pub fn extend_to(&mut self, step: &Step<'_>, to: LogPosition) -> Result<bool, StoreError> {
+        let covered_after = *self.after.get_or_insert(step.local.position());
+        if covered_after <= to || to < step.local.base() {
             return Ok(true);
         }
         // If trimming has passed the read cursor, the records in between are lost and the read cannot resume.
         let resumed = self
             .reading
-            .filter(|(from, next)| *from <= to && *next > local.base().version);
+            .filter(|(from, next)| *from <= to && *next > step.local.base().version);
         let (from, next) = resumed.unwrap_or((to, to.version.next()));
-        let (shard, generation) = (local.shard(), local.generation());
-        for encoded in context
-            .stored
-            .records(shard, generation, next, READ_BYTES)?
-        {
+        let (shard, generation) = (step.shard(), step.local.generation());
+        for encoded in step.stored.records(shard, generation, next, READ_BYTES)? {
             let position = encoded.position;
             let corrupt = |malformed| {
                 StoreError::Corrupt(format!("shard {shard}: record {position}: {malformed}"))

@@ -12,9 +12,9 @@
 use super::additions::PendingAdditions;
 use super::tracker::Tracker;
 use crate::assignment::Assignment;
-use crate::shard::effect::{AssignmentRequest, Context, Effect};
-use crate::shard::local::LocalReplica;
+use crate::shard::effect::{AssignmentRequest, Effect};
 use crate::shard::message::BeaconResponse;
+use crate::shard::step::Step;
 use crate::tables::ClusterSettings;
 use crate::time::{Duration, Instant};
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,16 +105,9 @@ impl Witnesses {
 
     /// Requests the removal of witnesses that are silent or no longer secondaries, and the addition of secondaries that
     /// respond. Called once per heartbeat interval. `sent_beacon` means that a beacon was just sent.
-    pub fn maintain(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        tracker: &Tracker,
-        sent_beacon: bool,
-        out: &mut Vec<Effect>,
-    ) {
-        let (now, interval) = (context.now, local.interval());
-        let assignment = local.assignment();
+    pub fn maintain(&mut self, step: &mut Step<'_>, tracker: &Tracker, sent_beacon: bool) {
+        let (now, interval) = (step.now, step.interval());
+        let assignment = step.local.assignment();
         let (set, revision, epoch) = (&assignment.witnesses, assignment.revision, assignment.epoch);
         if sent_beacon {
             self.count_beacon(set, interval, now);
@@ -136,9 +129,9 @@ impl Witnesses {
             };
             if is_joining || silent {
                 self.dropping.insert(replica);
-                out.push(Effect::Request(request));
+                step.out.push(Effect::Request(request));
             } else {
-                out.extend(
+                step.out.extend(
                     self.dropping
                         .take(&replica)
                         .map(|_| Effect::Withdraw(request)),
@@ -148,17 +141,18 @@ impl Witnesses {
         let grants = &self.grants;
         let ready = |replica: &ReplicaId| {
             // Requiring a replica whose grant has expired would end the lease in the middle of a step.
-            let granted =
-                has_grant(grants, *replica, now) && tracker.is_responsive(local, *replica, now);
+            let granted = has_grant(grants, *replica, now)
+                && tracker.is_responsive(step.local, *replica, now);
             !set.contains(replica) && granted
         };
-        self.adding.begin(local, context, epoch, ready);
+        self.adding.begin(step, epoch, ready);
         for replica in self.adding.poll_requests(|_| true, |_| true) {
-            out.push(Effect::Request(AssignmentRequest::AddWitness {
-                epoch,
-                revision,
-                copy: replica,
-            }));
+            step.out
+                .push(Effect::Request(AssignmentRequest::AddWitness {
+                    epoch,
+                    revision,
+                    copy: replica,
+                }));
         }
     }
 

@@ -18,9 +18,10 @@ use crate::evaluate::Written;
 use crate::policy::ReplicationFormat;
 use crate::record::{Body, PlainPut, Record};
 use crate::shard::branch;
-use crate::shard::effect::{Context, Effect, Pace};
+use crate::shard::effect::Pace;
 use crate::shard::local::LocalReplica;
 use crate::shard::message::{BranchMode, Subscribe};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use std::collections::{VecDeque, vec_deque};
 use understudy_proto::limits::RECORDS_MESSAGE_MAX;
@@ -58,29 +59,25 @@ pub struct Log {
 
 impl Log {
     /// Creates the state for a new epoch. `old_end` is the end of the log before the epoch-start record.
-    pub fn new(
-        local: &LocalReplica,
-        context: &Context<'_>,
-        epoch: Epoch,
-        old_end: LogPosition,
-    ) -> Log {
-        let (base, start) = (local.base(), local.position());
+    pub fn new(step: &Step<'_>, epoch: Epoch, old_end: LogPosition) -> Log {
+        let (base, start) = (step.local.base(), step.local.position());
         Log {
             epoch,
             start,
             tail: VecDeque::new(),
             tail_bytes: 0,
             sizes: LoggedBytes::default(),
-            format: context.clients.replication_format(local.shard()),
+            format: step.clients.replication_format(step.shard()),
             write_times: WriteTimes::default(),
             trim_points: TrimPoints::new(
                 base,
                 old_end,
                 start,
-                context.wall_ms,
-                local.settings().steps.trim_bytes,
+                step.wall_ms,
+                step.local.settings().steps.trim_bytes,
             ),
-            later_writes: match local.assignment().oldest_open_cut.is_some() || local.orphans() > 0
+            later_writes: match step.local.assignment().oldest_open_cut.is_some()
+                || step.local.orphans() > 0
             {
                 true => LaterWrites::after(old_end),
                 false => LaterWrites::default(),
@@ -92,22 +89,21 @@ impl Log {
     }
 
     /// Appends the epoch-start record. Returns the new state, and the number of the batch that writes the record.
-    pub fn begin(
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        epoch: Epoch,
-        out: &mut Vec<Effect>,
-    ) -> Result<(Log, u64), StoreError> {
-        let old_end = local.position();
+    pub fn begin(step: &mut Step<'_>, epoch: Epoch) -> Result<(Log, u64), StoreError> {
+        let old_end = step.local.position();
         assert!(
             old_end.epoch < epoch,
             "{}: cannot start epoch {epoch}: the log already ends at {old_end}",
-            local.shard()
+            step.shard()
         );
-        let record = local.build_record(context, epoch, Body::EpochStart);
+        let record = step
+            .local
+            .build_record(step.context, epoch, Body::EpochStart);
         let encoded = record.encode();
-        let batch = local.append_epoch_start(context, record, encoded.clone(), out)?;
-        let mut log = Log::new(local, context, epoch, old_end);
+        let batch =
+            step.local
+                .append_epoch_start(step.context, record, encoded.clone(), step.out)?;
+        let mut log = Log::new(step, epoch, old_end);
         log.push(CachedRecord::new(encoded));
         Ok((log, batch))
     }
@@ -143,12 +139,8 @@ impl Log {
     }
 
     /// Samples one more record to estimate the age and size of the log inherited from earlier primaries.
-    pub fn measure_inherited(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<(), StoreError> {
-        self.trim_points.measure_inherited(local, context)
+    pub fn measure_inherited(&mut self, step: &Step<'_>) -> Result<(), StoreError> {
+        self.trim_points.measure_inherited(step)
     }
 
     // ---- new records
@@ -160,17 +152,10 @@ impl Log {
 
     /// Appends a record, and caches it for replication. Emits one batch with the record, its dedup entry and the
     /// changed objects, and returns the batch's number.
-    pub fn append(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        record: Record,
-        written: Written,
-        out: &mut Vec<Effect>,
-    ) -> u64 {
+    pub fn append(&mut self, step: &mut Step<'_>, record: Record, written: Written) -> u64 {
         let encoded = record.encode();
         // An `in_sync` shard sends records before it applies them, so there are no objects to attach.
-        let cached = match self.format == ReplicationFormat::Object && !local.is_in_sync() {
+        let cached = match self.format == ReplicationFormat::Object && !step.local.is_in_sync() {
             true => CachedRecord::with_objects(&record, encoded.clone(), &written.after),
             false => CachedRecord::new(encoded.clone()),
         };
@@ -178,11 +163,10 @@ impl Log {
         self.later_writes.on_logged(&record);
         self.upcoming.on_logged(&record);
         self.sizes
-            .on_logged(local, position, bytes + object_bytes(&written));
-        let batch = local.append(record, encoded, written, out);
-        self.trim_points.on_logged(position, bytes, context.wall_ms);
-        self.write_times
-            .on_logged(position.version, context.wall_ms);
+            .on_logged(step.local, position, bytes + object_bytes(&written));
+        let batch = step.local.append(record, encoded, written, step.out);
+        self.trim_points.on_logged(position, bytes, step.wall_ms);
+        self.write_times.on_logged(position.version, step.wall_ms);
         self.push(cached);
         batch
     }
@@ -193,40 +177,27 @@ impl Log {
     }
 
     /// Like `append`, for a plain put. Such a record changes no expiry time.
-    pub fn append_put(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        put: PlainPut,
-        out: &mut Vec<Effect>,
-    ) -> u64 {
+    pub fn append_put(&mut self, step: &mut Step<'_>, put: PlainPut) -> u64 {
         if self.later_writes.is_kept() {
             self.later_writes.on_logged(&put.decode());
         }
         let record = put.record().clone();
         self.sizes
-            .on_logged(local, record.position, record.bytes.len());
+            .on_logged(step.local, record.position, record.bytes.len());
         self.trim_points
-            .on_logged(record.position, record.bytes.len(), context.wall_ms);
+            .on_logged(record.position, record.bytes.len(), step.wall_ms);
         self.write_times
-            .on_logged(record.position.version, context.wall_ms);
+            .on_logged(record.position.version, step.wall_ms);
         self.push(CachedRecord::new(record));
-        local.append_put(put, out)
+        step.local.append_put(put, step.out)
     }
 
     /// Appends a record that the primary creates itself, such as an expiry or the outcome of an orphan. Returns its
     /// position.
-    pub fn append_own(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        body: Body,
-        written: Written,
-        out: &mut Vec<Effect>,
-    ) -> LogPosition {
-        let record = local.build_own_record(context, self.epoch, body);
+    pub fn append_own(&mut self, step: &mut Step<'_>, body: Body, written: Written) -> LogPosition {
+        let record = step.local.build_own_record(step.context, self.epoch, body);
         let position = record.position;
-        self.append(local, context, record, written, out);
+        self.append(step, record, written);
         position
     }
 
@@ -297,14 +268,8 @@ impl Log {
     }
 
     /// Trims the log up to `upto`, if allowed. See [`LocalReplica::trim_to`].
-    pub fn trim_to(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        upto: LogPosition,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        if local.trim_to(context, upto, out)? {
+    pub fn trim_to(&mut self, step: &mut Step<'_>, upto: LogPosition) -> Result<(), StoreError> {
+        if step.local.trim_to(step.context, upto, step.out)? {
             self.trim_points.on_trimmed(upto);
         }
         Ok(())
@@ -315,11 +280,10 @@ impl Log {
     /// Extends the index of later writes by one step, to cover the log after `after`. Returns true when no step is left.
     pub fn index_later_writes(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         after: LogPosition,
     ) -> Result<bool, StoreError> {
-        self.later_writes.extend_to(local, context, after)
+        self.later_writes.extend_to(step, after)
     }
 
     pub fn later_writes(&self) -> &LaterWrites {
@@ -352,30 +316,29 @@ impl Log {
     /// Returns the running checksum at a position of this log.
     pub fn checksum_at(
         &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         position: LogPosition,
     ) -> Result<Option<u64>, StoreError> {
         // The position may come from a follower's message, so its version can be any number.
-        if position.version > local.position().version {
+        if position.version > step.local.position().version {
             return Ok(None);
         }
-        if let Some(checksum) = local.checksum_in_memory(position) {
+        if let Some(checksum) = step.local.checksum_in_memory(position) {
             return Ok(Some(checksum));
         }
         let mut tail = self.tail.iter().rev();
         if let Some(cached) = tail.find(|cached| cached.record.position == position) {
             return Ok(Some(cached.record.checksum));
         }
-        match local.record(context, position) {
+        match step.local.record(step.context, position) {
             Ok(record) => Ok(record.map(|record| record.checksum)),
             // Without the checksum, a follower whose log ends here would be told to receive a snapshot. That follower may
             // hold the only intact data, and a damaged primary may be unable to send a snapshot. The next record
             // stores the same checksum, so try that one.
             Err(error) => {
-                local.ignore_if_damaged(error.clone())?;
-                local
-                    .checksum_from_next(context, position)
+                step.ignore_if_damaged(error.clone())?;
+                step.local
+                    .checksum_from_next(step.context, position)
                     .map(Some)
                     .ok_or(error)
             }
@@ -385,8 +348,7 @@ impl Log {
     /// Returns a record of this log, durable or not, or `None` if it was trimmed.
     pub fn record_at(
         &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         position: LogPosition,
     ) -> Result<Option<Record>, StoreError> {
         let first_version = self
@@ -397,7 +359,7 @@ impl Log {
         let cached = index.and_then(|index| self.tail.get(index as usize));
         let encoded = match cached.filter(|cached| cached.record.position == position) {
             Some(cached) => Some(cached.record.clone()),
-            None => local.record(context, position)?,
+            None => step.local.record(step.context, position)?,
         };
         let Some(encoded) = encoded else {
             return Ok(None);
@@ -406,7 +368,7 @@ impl Log {
             Ok((record, _)) => Ok(Some(record)),
             Err(malformed) => Err(StoreError::Corrupt(format!(
                 "shard {}: record {position}: {malformed}",
-                local.shard()
+                step.shard()
             ))),
         }
     }
@@ -432,32 +394,31 @@ impl Log {
     /// Returns the point at which a follower's log diverges from this one, and how the follower must catch up.
     pub fn compare_logs(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         subscribe: &Subscribe,
     ) -> Result<(LogPosition, BranchMode), StoreError> {
         let (their_starts, their_end) = (&subscribe.epoch_starts, subscribe.position);
         let diverged_at = branch::divergence_point(
-            local.epoch_starts(),
-            local.position(),
+            step.local.epoch_starts(),
+            step.local.position(),
             their_starts,
             their_end,
         );
-        if diverged_at < local.base() {
+        if diverged_at < step.local.base() {
             return Ok((diverged_at, BranchMode::Rebuild));
         }
         if diverged_at != their_end {
             return Ok((diverged_at, BranchMode::Undo));
         }
-        let checksum = match self.checksum_at(local, context, diverged_at) {
+        let checksum = match self.checksum_at(step, diverged_at) {
             Ok(checksum) => checksum,
             Err(error) => {
-                self.on_unreadable(local, subscribe.copy, diverged_at, error)?;
+                self.on_unreadable(step.local, subscribe.copy, diverged_at, error)?;
                 None
             }
         };
         let can_stream =
-            self.unreadable_after < Some(diverged_at) || may_take_over(local, subscribe.copy);
+            self.unreadable_after < Some(diverged_at) || may_take_over(step.local, subscribe.copy);
         match can_stream && checksum == Some(subscribe.checksum) {
             true => Ok((diverged_at, BranchMode::Records)),
             false => Ok((diverged_at, BranchMode::Rebuild)),

@@ -22,8 +22,7 @@ use super::Primary;
 use super::trim_points::TrimPoints;
 use crate::policy::LogHold;
 use crate::record::Record;
-use crate::shard::effect::Context;
-use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use understudy_proto::LogPosition;
 
@@ -44,14 +43,10 @@ pub struct LogHolds {
 
 impl LogHolds {
     /// Checks whether the log still reaches back to every hold.
-    pub fn check_start(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<(), StoreError> {
-        let holds = context.clients.log_holds(local.shard());
-        if !holds.is_empty() && self.start.0 != local.base() {
-            self.start = (local.base(), first_record_ms(local, context)?.unwrap_or(0));
+    pub fn check_start(&mut self, step: &Step<'_>) -> Result<(), StoreError> {
+        let holds = step.clients.log_holds(step.shard());
+        if !holds.is_empty() && self.start.0 != step.local.base() {
+            self.start = (step.local.base(), first_record_ms(step)?.unwrap_or(0));
         }
         let start_ms = self.start.1.saturating_sub(START_TOLERANCE_MS);
         self.is_too_short = holds.iter().any(|hold| hold.since_ms < start_ms);
@@ -95,13 +90,13 @@ fn place(hold: &LogHold, points: &TrimPoints, base: LogPosition) -> Option<LogPo
     (!hold.bytes_max.is_some_and(is_over)).then(|| points.last_before(needed).unwrap_or(base))
 }
 
-fn first_record_ms(local: &LocalReplica, context: &Context<'_>) -> Result<Option<u64>, StoreError> {
+fn first_record_ms(step: &Step<'_>) -> Result<Option<u64>, StoreError> {
     let (shard, generation, first) = (
-        local.shard(),
-        local.generation(),
-        local.base().version.next(),
+        step.shard(),
+        step.local.generation(),
+        step.local.base().version.next(),
     );
-    let encoded = match context.stored.record(shard, generation, first) {
+    let encoded = match step.stored.record(shard, generation, first) {
         // Code that needs the record will detect the damage.
         Err(StoreError::Corrupt(_)) => None,
         read => read?,

@@ -70,7 +70,8 @@ mod write;
 
 use super::local::LocalReplica;
 use super::message::{Ack, Message};
-use crate::shard::effect::{Caller, Context, Effect};
+use crate::shard::effect::{Caller, Context};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::Instant;
 use commit::InSyncChanges;
@@ -155,41 +156,31 @@ impl From<StoreError> for StepDown {
 
 impl Primary {
     /// Starts a new epoch in which this process is primary, by appending the epoch-start record.
-    pub fn begin(
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        epoch: Epoch,
-        out: &mut Vec<Effect>,
-    ) -> Result<Primary, StoreError> {
-        local.refresh_clock(context);
-        let (log, start_batch) = Log::begin(local, context, epoch, out)?;
-        Ok(Primary::new(local, context, log, start_batch))
+    pub fn begin(step: &mut Step<'_>, epoch: Epoch) -> Result<Primary, StoreError> {
+        step.local.refresh_clock(step.context);
+        let (log, start_batch) = Log::begin(step, epoch)?;
+        Ok(Primary::new(step, log, start_batch))
     }
 
-    fn new(local: &LocalReplica, context: &Context<'_>, log: Log, start_batch: u64) -> Primary {
-        let retention = context.clients.dedup_retention(local.shard());
+    fn new(step: &Step<'_>, log: Log, start_batch: u64) -> Primary {
+        let retention = step.clients.dedup_retention(step.shard());
         Primary {
             serving: false,
             start_batch,
-            pulses: Pulses::new(context.now),
+            pulses: Pulses::new(step.now),
             responses: ResponseQueue::default(),
             hand_over: HandingOver::default(),
             streams: Streams::default(),
             tracker: Tracker::default(),
             joining: Joining::default(),
             members: InSyncChanges::default(),
-            witnesses: Witnesses::new(context.now),
+            witnesses: Witnesses::new(step.now),
             deltas: Deltas::default(),
             scrubs: Scrubs::default(),
             reconciler: Reconciler::default(),
             distribution: Distribution::default(),
             transactions: Transactions::default(),
-            expiry: DedupExpiry::new(
-                log.start(),
-                context.clients.revision(),
-                context.now,
-                retention,
-            ),
+            expiry: DedupExpiry::new(log.start(), step.clients.revision(), step.now, retention),
             sweeps: Sweeps::default(),
             trimming: Trimming::default(),
             other_pending_bytes: 0,
@@ -198,12 +189,12 @@ impl Primary {
     }
 
     /// Ends the role, and fails all pending requests with an error that says whether they may have been applied.
-    pub fn step_down(mut self, local: &LocalReplica, out: &mut Vec<Effect>) {
-        self.abort_transactions(local, out);
-        self.responses.abort(out);
-        self.distribution.abort(out);
-        self.scrubs.abort(&local.not_primary(), out);
-        self.hand_over.abort(local, out);
+    pub fn step_down(mut self, step: &mut Step<'_>) {
+        self.abort_transactions(step);
+        self.responses.abort(step.out);
+        self.distribution.abort(step.out);
+        self.scrubs.abort(&step.local.not_primary(), step.out);
+        self.hand_over.abort(step);
     }
 
     // ---- queries
@@ -238,8 +229,8 @@ impl Primary {
         Err(Failure::no(reason, why))
     }
 
-    fn may_respond(&self, local: &LocalReplica, context: &Context<'_>) -> bool {
-        self.serving && self.is_leased(local, context)
+    fn may_respond(&self, step: &Step<'_>) -> bool {
+        self.serving && self.is_leased(step.local, step.context)
     }
 
     /// Whether the primary holds a lease from the managers or from its witnesses.
@@ -301,27 +292,19 @@ impl Primary {
 
     pub fn on_message(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         from: NodeId,
         message: Message,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StepDown> {
         match message {
-            Message::Subscribe(subscribe) => {
-                self.on_subscribe(local, context, from, *subscribe, out)
-            }
-            Message::Ack(ack) if ack.epoch == self.epoch() => {
-                self.on_ack(local, context, &ack, out)
-            }
+            Message::Subscribe(subscribe) => self.on_subscribe(step, from, *subscribe),
+            Message::Ack(ack) if ack.epoch == self.epoch() => self.on_ack(step, &ack),
             Message::Submit(submit) if submit.epoch == self.epoch() => {
-                Ok(self.on_submit(local, context, from, &submit, out)?)
+                Ok(self.on_submit(step, from, &submit)?)
             }
             Message::Scrubbed(scrubbed) if scrubbed.epoch == self.epoch() => {
                 let streams = &self.streams;
-                let result = self
-                    .scrubs
-                    .on_scrubbed(local, context, streams, scrubbed, out);
+                let result = self.scrubs.on_scrubbed(step, streams, scrubbed);
                 Ok(result?)
             }
             // The message is stale, or is meant for another role. The sender retries if it needs a response.
@@ -329,29 +312,23 @@ impl Primary {
         }
     }
 
-    fn on_ack(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        ack: &Ack,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StepDown> {
+    fn on_ack(&mut self, step: &mut Step<'_>, ack: &Ack) -> Result<(), StepDown> {
         match ack.beacon {
             Some(response) => {
                 self.witnesses.on_response(ack.copy, response);
                 self.tracker
-                    .on_beacon_response(ack.copy, response, context.now);
+                    .on_beacon_response(ack.copy, response, step.now);
                 self.tracker.on_space_report(ack);
             }
             // An acknowledgement that no pulse prompted requests a pulse, so that the follower can bound its staleness.
-            None if self.pulses.is_idle() => self.pulses.send_now(context.now),
+            None if self.pulses.is_idle() => self.pulses.send_now(step.now),
             None => {}
         }
-        if !self.streams.is_current(ack) || !self.tracker.on_ack(local, ack, context.now) {
+        if !self.streams.is_current(ack) || !self.tracker.on_ack(step.local, ack, step.now) {
             return Ok(());
         }
         self.streams.on_ack(ack);
-        self.replicate(local, context, out)?;
-        self.on_follower_progress(local, context, out)
+        self.replicate(step)?;
+        self.on_follower_progress(step)
     }
 }

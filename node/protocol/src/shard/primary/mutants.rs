@@ -10,8 +10,7 @@ use crate::dedup::{DedupEntry, Fate};
 use crate::fence::is_fenced;
 use crate::mutant::Mutant;
 use crate::object::Object;
-use crate::shard::effect::Context;
-use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::time::ClusterTime;
 use bytes::Bytes;
 use understudy_proto::{Epoch, LogPosition, ReplicaId};
@@ -32,9 +31,9 @@ pub fn is_too_old(is_too_old: bool) -> bool {
 }
 
 /// Builds a primary that continues an epoch which an earlier process of this node began.
-pub fn resumed(local: &LocalReplica, context: &Context<'_>, epoch: Epoch) -> Primary {
-    let log = Log::new(local, context, epoch, local.position());
-    let mut primary = Primary::new(local, context, log, local.emitted());
+pub fn resumed(step: &Step<'_>, epoch: Epoch) -> Primary {
+    let log = Log::new(step, epoch, step.local.position());
+    let mut primary = Primary::new(step, log, step.local.emitted());
     primary.serving = true;
     primary
 }
@@ -50,7 +49,7 @@ pub fn takes_plain_puts(takes: bool) -> bool {
     takes && !Mutant::ForgetDedupEntry.on()
 }
 
-// in write.rs: if `context.now >= write.deadline` {
+// in write.rs: if `step.now >= write.deadline` {
 pub fn is_past_deadline(passed: bool) -> bool {
     passed && !Mutant::RunAfterDeadline.on()
 }
@@ -62,7 +61,7 @@ pub fn may_be_answered(is_settled: bool) -> bool {
 }
 
 /// Returns the position that a replica must reach before it enters the in-sync set.
-// in commit.rs: let target = `local.committed().map_or(start, |at| at.max(start)); local.committed()`;
+// in commit.rs: let target = `step.local.committed().map_or(start, |at| at.max(start)); step.local.committed()`;
 pub fn position_to_join(target: LogPosition, own_commit: Option<LogPosition>) -> LogPosition {
     match Mutant::JudgeMembersByOwnCommit.on() {
         true => own_commit.unwrap_or_default(),
@@ -154,7 +153,7 @@ pub fn contradicted<T>(mut marks: Vec<T>) -> Vec<T> {
     marks
 }
 
-// in write.rs: let fate = `local.fate(context, id, &entry)?`;
+// in write.rs: let fate = `step.local.fate(step.context, id, &entry)?`;
 pub fn reported_fate(fate: Fate) -> Fate {
     match Mutant::ConflictCountsAsApplied.on() {
         true => Fate::InEffect,

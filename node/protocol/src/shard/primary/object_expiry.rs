@@ -27,6 +27,7 @@ use crate::request::{Op, Request, internal_request};
 use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalReplica;
 use crate::shard::local::disk_space::reject_if_no_space;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::{ClusterTime, Duration, Instant};
 use crate::ttl::{index_key, parse_index_key};
@@ -165,38 +166,29 @@ pub fn is_due(object: &Object, time: ClusterTime) -> bool {
 ///
 /// Returns false if due objects are left, because they do not fit into one step. The request must then be retried.
 pub fn delete_due<'a>(
-    local: &mut LocalReplica,
-    context: &Context<'_>,
+    step: &mut Step<'_>,
     log: &mut Log,
     keys: impl Iterator<Item = &'a Bytes>,
-    out: &mut Vec<Effect>,
 ) -> Result<bool, StoreError> {
     let (mut keys, mut bytes) = (keys.peekable(), 0);
-    while let Some(logged) = delete_next_due(local, context, log, &mut keys, RECORD_BYTES, out)?
+    while let Some(logged) = delete_next_due(step, log, &mut keys, RECORD_BYTES)?
         && keys.peek().is_some()
     {
         bytes += logged.size_cost * BYTES_PER_OBJECT;
         if bytes >= STEP_BYTES {
             let keys = keys.filter(|key| !log.locks().is_held(key));
-            return Ok(!has_due(local, context, keys)?);
+            return Ok(!has_due(step, keys)?);
         }
     }
     Ok(true)
 }
 
-fn has_due<'a>(
-    local: &LocalReplica,
-    context: &Context<'_>,
-    keys: impl Iterator<Item = &'a Bytes>,
-) -> Result<bool, StoreError> {
-    let Some(time) = deletion_time(local, context) else {
+fn has_due<'a>(step: &Step<'_>, keys: impl Iterator<Item = &'a Bytes>) -> Result<bool, StoreError> {
+    let Some(time) = deletion_time(step.local, step.context) else {
         return Ok(false);
     };
     for key in keys {
-        if local
-            .newest(context, key)?
-            .is_some_and(|it| is_due(&it, time))
-        {
+        if step.newest(key)?.is_some_and(|it| is_due(&it, time)) {
             return Ok(true);
         }
     }
@@ -212,17 +204,15 @@ pub fn deletions_pending() -> Failure {
 /// Logs the deletion of the next due objects among `keys`, as many as fit into one record of `bytes_max`, but at least
 /// one. Returns the record, if there is one.
 fn delete_next_due<'a>(
-    local: &mut LocalReplica,
-    context: &Context<'_>,
+    step: &mut Step<'_>,
     log: &mut Log,
     keys: &mut Peekable<impl Iterator<Item = &'a Bytes>>,
     bytes_max: usize,
-    out: &mut Vec<Effect>,
 ) -> Result<Option<Logged>, StoreError> {
     let Some(earliest_ms) = log.upcoming().earliest_ms() else {
         return Ok(None);
     };
-    let time = deletion_time(local, context);
+    let time = deletion_time(step.local, step.context);
     let Some(time) = time.filter(|time| time.has_reached(earliest_ms)) else {
         return Ok(None);
     };
@@ -230,7 +220,7 @@ fn delete_next_due<'a>(
     while let Some(&key) = keys.peek() {
         if !due.contains_key(key)
             && !log.locks().is_held(key)
-            && let Some(object) = local.newest(context, key)?.filter(|it| is_due(it, time))
+            && let Some(object) = step.newest(key)?.filter(|it| is_due(it, time))
         {
             let with_next = bytes + record_bytes(key, &object);
             if !due.is_empty() && (with_next > bytes_max || due.len() == OPS_PER_REQUEST_MAX) {
@@ -246,25 +236,27 @@ fn delete_next_due<'a>(
     };
     let first_entry = index_key(object.expires_at_ms().unwrap_or_default(), key);
     let ops = due.keys().map(|key| Op::Delete { key: key.clone() });
-    let position = log.next_position(local);
+    let position = log.next_position(step.local);
     let request = internal_request(position, ops.collect());
     let (body, written) = perform(request, position, |key| match due.remove(key) {
         Some(object) => Ok(Some(object)),
-        None => local.newest(context, key),
+        None => step.newest(key),
     })?;
     if !matches!(body.outcome, Outcome::Applied(_)) {
         // The resolution of a conflict can make an object larger than a deletion's record. Such an object is alone here.
         log.upcoming_mut().skip(&first_entry);
         return Ok(None);
     }
-    if reject_if_no_space(context.stored.disk_space(), &body).is_some() {
+    if reject_if_no_space(step.stored.disk_space(), &body).is_some() {
         return Ok(None);
     }
     let objects = body.ops.len();
-    out.push(Effect::Expired(objects));
-    let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
+    step.out.push(Effect::Expired(objects));
+    let record =
+        step.local
+            .build_record(step.context, position.epoch, Body::Request(Box::new(body)));
     Ok(Some(Logged {
-        batch: log.append(local, context, record, written, out),
+        batch: log.append(step, record, written),
         position,
         objects,
         size_cost: bytes / BYTES_PER_OBJECT,
@@ -282,70 +274,59 @@ impl Primary {
     /// if the memory does not allow all deletions now.
     pub fn prepare_read(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         keys: &[Bytes],
-        out: &mut Vec<Effect>,
     ) -> Result<Option<LogPosition>, StoreError> {
-        if !self.is_writable(local, context) {
+        if !self.is_writable(step) {
             return Ok(Some(LogPosition::ZERO));
         }
         let keys = keys.iter().filter(|key| !self.distribution.blocks_key(key));
-        let is_complete = match self.has_room(local) && !context.pace.is_writer_full() {
-            true => delete_due(local, context, &mut self.log, keys, out)?,
-            false => !has_due(local, context, keys)?,
+        let is_complete = match self.has_room(step.local) && !step.pace.is_writer_full() {
+            true => delete_due(step, &mut self.log, keys)?,
+            false => !has_due(step, keys)?,
         };
-        self.replicate(local, context, out)?;
+        self.replicate(step)?;
         // An earlier record may already have deleted or renewed the objects.
-        Ok(is_complete.then(|| local.position()))
+        Ok(is_complete.then(|| step.local.position()))
     }
 
     /// Deletes the next due objects, if a sweep is due.
-    pub(super) fn sweep_objects(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    pub(super) fn sweep_objects(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
         let next_at = self.sweeps.next_at(&self.log);
-        if next_at.is_none_or(|at| context.now < at)
+        if next_at.is_none_or(|at| step.now < at)
             || !self.serving
-            || self.sweeps.must_settle(local)
+            || self.sweeps.must_settle(step.local)
         {
             return Ok(());
         }
-        let delay = match self.sweep_once(local, context, out) {
+        let delay = match self.sweep_once(step) {
             Ok(delay) => delay,
-            Err(error) => local.ignore_if_damaged(error).map(|()| RETRY_INTERVAL)?,
+            Err(error) => step.ignore_if_damaged(error).map(|()| RETRY_INTERVAL)?,
         };
-        self.sweeps.next_at = context.now + delay;
+        self.sweeps.next_at = step.now + delay;
         self.sweeps.planned_for_ms = self.log.upcoming().earliest_ms().unwrap_or(u64::MAX);
         Ok(())
     }
 
     /// Returns the time until the next sweep.
-    fn sweep_once(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<Duration, StoreError> {
-        let time = deletion_time(local, context).filter(|_| self.may_log(local, context));
+    fn sweep_once(&mut self, step: &mut Step<'_>) -> Result<Duration, StoreError> {
+        let time = deletion_time(step.local, step.context).filter(|_| self.may_log(step));
         // Without a time, only the first page of the index is read. That shows whether any object expires at all.
         let now_ms = time.map_or(0, |time| time.earliest_ms);
-        let soon_due =
-            self.log
-                .upcoming_mut()
-                .take_soon_due(local, context, now_ms + 2 * SLEEP_MS_MAX)?;
-        out.extend((!soon_due.is_empty()).then_some(Effect::Prefetch(soon_due)));
+        let soon_due = self
+            .log
+            .upcoming_mut()
+            .take_soon_due(step, now_ms + 2 * SLEEP_MS_MAX)?;
+        step.out
+            .extend((!soon_due.is_empty()).then_some(Effect::Prefetch(soon_due)));
         let added = self.log.upcoming_mut().take_added();
-        if added == 0 && self.sweeps.must_wait(context.now) {
+        if added == 0 && self.sweeps.must_wait(step.now) {
             return Ok(SWEEP_INTERVAL);
         }
         let limit = (added + TURN_OBJECTS).min(OPS_PER_REQUEST_MAX);
-        let mut entries = self.due_entries(local, context, now_ms, limit)?;
+        let mut entries = self.due_entries(step, now_ms, limit)?;
         let wanted = entries.len().saturating_sub(added);
-        let granted = self.sweeps.take_turn(context, wanted);
+        let granted = self.sweeps.take_turn(step.context, wanted);
         if wanted > 0 && added + granted == 0 {
             return Ok(SWEEP_INTERVAL);
         }
@@ -355,11 +336,10 @@ impl Primary {
             0 => TURN_OBJECTS * BYTES_PER_OBJECT,
             _ => RECORD_BYTES,
         };
-        if let Some(logged) = delete_next_due(local, context, &mut self.log, &mut keys, bytes, out)?
-        {
+        if let Some(logged) = delete_next_due(step, &mut self.log, &mut keys, bytes)? {
             if wanted > 0 && self.sweeps.turn.is_none() {
                 // The size was unknown when the turn was booked, so it delays the next turns.
-                context.pace.book_expiries(logged.size_cost, context.now);
+                step.pace.book_expiries(logged.size_cost, step.now);
             }
             let earliest_ms = self.log.upcoming().earliest_ms();
             self.sweeps.has_backlog = earliest_ms.is_some_and(|at_ms| at_ms <= now_ms);
@@ -369,14 +349,14 @@ impl Primary {
                 self.log.upcoming_mut().put_back_added(unused);
             }
             self.sweeps.unsettled.push_back(logged);
-            if local.is_in_sync() {
-                self.replicate(local, context, out)?;
+            if step.local.is_in_sync() {
+                self.replicate(step)?;
             }
             return Ok(SWEEP_INTERVAL);
         }
         // Only corruption can leave an entry without its object.
         for (entry, key) in &entries {
-            let object = local.newest(context, key)?;
+            let object = step.newest(key)?;
             if object
                 .and_then(|it| it.expires_at_ms())
                 .is_none_or(|at| at > now_ms)
@@ -395,8 +375,7 @@ impl Primary {
     /// Returns up to `limit` due index entries that no open update or lock blocks, each with its object's key.
     fn due_entries(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         now_ms: u64,
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
@@ -410,7 +389,7 @@ impl Primary {
             if entries.len() == limit || !upcoming.may_lack_due(now_ms) {
                 return Ok(entries);
             }
-            self.log.upcoming_mut().read_page(local, context)?;
+            self.log.upcoming_mut().read_page(step)?;
         }
     }
 }

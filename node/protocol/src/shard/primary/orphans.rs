@@ -6,9 +6,8 @@
 //! follower's newest stream counts, and on that stream no orphan is reconciled twice.
 
 use super::Primary;
-use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalReplica;
 use crate::shard::message::{Message, Submit, Submitted};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use understudy_proto::NodeId;
 
@@ -16,13 +15,11 @@ impl Primary {
     /// Reconciles the orphans that a follower submitted, and responds with their outcomes.
     pub(super) fn on_submit(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         from: NodeId,
         submit: &Submit,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        if !local.assignment().has_follower(submit.copy) || !self.may_log(local, context) {
+        if !step.local.assignment().has_follower(submit.copy) || !self.may_log(step) {
             // The follower will retry.
             return Ok(());
         }
@@ -33,62 +30,52 @@ impl Primary {
         let (log, distribution) = (&mut self.log, &self.distribution);
         let mut reconciled = progress.repeat_results(&submit.orphans);
         let new = &submit.orphans[reconciled.len()..];
-        let new = self
-            .reconciler
-            .reconcile(local, context, log, new, distribution, out)?;
+        let new = self.reconciler.reconcile(step, log, new, distribution)?;
         if !new.is_empty() {
             self.expiry.on_reconciled();
-            self.sweeps.on_reconciled(context.now);
+            self.sweeps.on_reconciled(step.now);
         }
         progress.on_reconciled(&new);
-        self.queue_orphan(local, context.now, !new.is_empty());
+        self.queue_orphan(step.local, step.now, !new.is_empty());
         reconciled.extend(new);
         let response = Submitted {
             epoch: submit.epoch,
             stream: submit.stream,
             reconciled,
-            durable_on_all: self.tracker.durable_on_all(local),
+            durable_on_all: self.tracker.durable_on_all(step.local),
         };
-        out.push(Effect::Send {
-            to: from,
-            message: Message::Submitted(response),
-        });
+        step.send(from, Message::Submitted(response));
         Ok(())
     }
 
     /// Reconciles the orphans that this replica acquired before it became primary.
-    pub(super) fn reconcile_own(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        if local.orphans() == 0 || !self.may_log(local, context) {
+    pub(super) fn reconcile_own(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+        if step.local.orphans() == 0 || !self.may_log(step) {
             return Ok(());
         }
-        let on_all = self.tracker.durable_on_all(local);
+        let on_all = self.tracker.durable_on_all(step.local);
         let (log, distribution) = (&mut self.log, &self.distribution);
-        let progressed =
-            self.reconciler
-                .reconcile_own(local, context, log, on_all, distribution, out)?;
-        self.queue_orphan(local, context.now, progressed);
+        let progressed = self
+            .reconciler
+            .reconcile_own(step, log, on_all, distribution)?;
+        self.queue_orphan(step.local, step.now, progressed);
         if progressed {
             self.expiry.on_reconciled();
-            self.sweeps.on_reconciled(context.now);
+            self.sweeps.on_reconciled(step.now);
         }
         Ok(())
     }
 
     /// Whether the primary may log records on its own initiative.
-    pub(super) fn may_log(&self, local: &LocalReplica, context: &Context<'_>) -> bool {
-        self.is_writable(local, context) && self.has_room(local)
+    pub(super) fn may_log(&self, step: &Step<'_>) -> bool {
+        self.is_writable(step) && self.has_room(step.local)
     }
 
     /// Whether the primary has a lease, no hand-over is in progress, and an `in_sync` shard is able to commit.
-    pub(super) fn is_writable(&self, local: &LocalReplica, context: &Context<'_>) -> bool {
+    pub(super) fn is_writable(&self, step: &Step<'_>) -> bool {
         !self.hand_over.is_active()
-            && self.may_respond(local, context)
-            && !local.too_few_in_sync()
+            && self.may_respond(step)
+            && !step.local.too_few_in_sync()
             && self.transactions.check_readable().is_ok()
     }
 }

@@ -9,8 +9,8 @@
 //! burst. A missed response, a new record or a new assignment ends the idle state.
 
 use super::tracker::Tracker;
-use crate::shard::effect::Context;
 use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::time::Instant;
 use understudy_proto::{LogPosition, ShardId};
 
@@ -61,20 +61,20 @@ impl Pulses {
     }
 
     /// Schedules the next pulse when one is sent.
-    pub fn on_pulse(&mut self, local: &LocalReplica, context: &Context<'_>, tracker: &Tracker) {
-        let (now, interval) = (context.now, local.interval());
-        if local.position() != self.position {
-            (self.position, self.quiet_since) = (local.position(), now);
+    pub fn on_pulse(&mut self, step: &Step<'_>, tracker: &Tracker) {
+        let (now, interval) = (step.now, step.interval());
+        if step.local.position() != self.position {
+            (self.position, self.quiet_since) = (step.local.position(), now);
         }
         let is_quiet = now.since(self.quiet_since) >= interval.scale(QUIET_INTERVALS, 1);
-        let is_idle = is_quiet && is_steady(local, tracker);
-        let idle_intervals = context.lease.beacon_lease(now).map_or(1, |lease| {
+        let is_idle = is_quiet && is_steady(step.local, tracker);
+        let idle_intervals = step.lease.beacon_lease(now).map_or(1, |lease| {
             let period = lease.scale(2, 2 * PULSES_IN_LEASE + 1);
             period.0 / interval.0.max(1)
         });
         self.next = now.next_beat(interval);
         self.idle = (is_idle && idle_intervals > 1).then(|| {
-            let slot = slot_of(local.shard(), idle_intervals);
+            let slot = slot_of(step.shard(), idle_intervals);
             (
                 self.position,
                 now.next_beat_of(interval, idle_intervals, slot),

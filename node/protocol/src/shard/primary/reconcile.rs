@@ -82,9 +82,10 @@ use crate::features;
 use crate::policy::ConflictPolicy;
 use crate::record::{Body, Record};
 use crate::shard::branch;
-use crate::shard::effect::{Context, Effect};
-use crate::shard::local::{LocalReplica, OrphanProgress};
+use crate::shard::effect::Effect;
+use crate::shard::local::OrphanProgress;
 use crate::shard::message::{Reconciliation, ReconciliationKind};
+use crate::shard::step::Step;
 use crate::store::{Orphan, StoreError};
 use crate::ttl;
 use decide::{Decision, OrphanCheck};
@@ -112,16 +113,14 @@ impl Reconciler {
     /// Reconciles a follower's orphans, up to the first one that must wait. The follower then retries.
     pub fn reconcile(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         log: &mut Log,
         orphans: &[Orphan],
         distribution: &Distribution,
-        out: &mut Vec<Effect>,
     ) -> Result<Vec<Reconciliation>, StoreError> {
         let mut reconciled = Vec::with_capacity(orphans.len());
         for orphan in orphans {
-            let result = self.reconcile_one(local, context, log, orphan, distribution, out)?;
+            let result = self.reconcile_one(step, log, orphan, distribution)?;
             let Some(result) = result else { break };
             reconciled.push(result);
         }
@@ -132,32 +131,31 @@ impl Reconciler {
     /// the position up to which all failover candidates have the log. Returns whether any orphan was reconciled.
     pub fn reconcile_own(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         log: &mut Log,
         on_all: LogPosition,
         distribution: &Distribution,
-        out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
-        if self.own.is_new() && !local.is_orphan_log_flushed() {
+        if self.own.is_new() && !step.local.is_orphan_log_flushed() {
             return Ok(false);
         }
-        let is_due = self.own_batch <= local.persisted();
-        local.drop_orphans(self.own.take_settled(on_all), out);
+        let is_due = self.own_batch <= step.local.persisted();
+        step.local
+            .drop_orphans(self.own.take_settled(on_all), step.out);
         if !is_due {
             return Ok(false);
         }
         let mut reconciled = Vec::new();
-        let orphans = self.own.next_page(local.shard(), context);
+        let orphans = self.own.next_page(step.shard(), step.context);
         for orphan in
-            &orphans.or_else(|error| local.ignore_if_damaged(error).map(|()| Vec::new()))?
+            &orphans.or_else(|error| step.ignore_if_damaged(error).map(|()| Vec::new()))?
         {
-            let result = self.reconcile_one(local, context, log, orphan, distribution, out)?;
+            let result = self.reconcile_one(step, log, orphan, distribution)?;
             let Some(result) = result else { break };
             reconciled.push(result);
         }
         if self.own.on_reconciled(&reconciled) {
-            self.own_batch = local.emitted();
+            self.own_batch = step.local.emitted();
         }
         Ok(!reconciled.is_empty())
     }
@@ -167,35 +165,31 @@ impl Reconciler {
     /// waits for a healthy primary.
     fn reconcile_one(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         log: &mut Log,
         orphan: &Orphan,
         distribution: &Distribution,
-        out: &mut Vec<Effect>,
     ) -> Result<Option<Reconciliation>, StoreError> {
-        if self.pending_batch <= local.persisted() {
+        if self.pending_batch <= step.local.persisted() {
             self.pending_bytes = 0;
         }
         if self.pending_bytes >= GIVEN_BACK_BYTES_MAX {
             return Ok(None);
         }
         let logged = log.sizes().total();
-        let result = self.decide_and_log(local, context, log, orphan, distribution, out);
+        let result = self.decide_and_log(step, log, orphan, distribution);
         self.pending_bytes += (log.sizes().total() - logged) as usize;
-        self.pending_batch = local.emitted();
-        result.or_else(|error| local.ignore_if_damaged(error).map(|()| None))
+        self.pending_batch = step.local.emitted();
+        result.or_else(|error| step.ignore_if_damaged(error).map(|()| None))
     }
 
     /// Deletes the orphan's due objects, decides the orphan, and logs the outcome.
     fn decide_and_log(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         log: &mut Log,
         orphan: &Orphan,
         distribution: &Distribution,
-        out: &mut Vec<Effect>,
     ) -> Result<Option<Reconciliation>, StoreError> {
         let record = decode_without_index(orphan);
         let keys = record.changes().iter().map(|it| &it.key);
@@ -211,22 +205,21 @@ impl Reconciler {
         if is_in_doubt || distribution.blocks_orphan(&record) {
             return Ok(None);
         }
-        let (position, policy) = (record.position, policy_in_force(local, context));
-        let (starts, end) = (local.epoch_starts(), local.position());
+        let (position, policy) = (record.position, policy_in_force(step));
+        let (starts, end) = (step.local.epoch_starts(), step.local.position());
         let diverged_at = branch::divergence_point(&orphan.epoch_starts, position, starts, end);
         let is_indexing = matches!(record.body, Body::Request(_))
-            && !log.index_later_writes(local, context, diverged_at)?;
+            && !log.index_later_writes(step, diverged_at)?;
         // An object that the orphan saw absent may have expired on its branch. The others are left alone, because the orphan
         // may renew them.
         let absent = record.changes().iter().filter(|it| it.before.is_none());
         let keys = absent.map(|change| &change.key);
         let keys = keys.filter(|key| !distribution.blocks_key(key));
-        if !delete_due(local, context, log, keys, out)? {
+        if !delete_due(step, log, keys)? {
             return Ok(None);
         }
         let check = OrphanCheck {
-            local,
-            context,
+            step,
             log,
             equivalents: &self.equivalents,
             policy,
@@ -244,14 +237,14 @@ impl Reconciler {
         {
             self.equivalents.insert(position, equivalent);
         }
-        let (kind, outcome_at) = append::log_decision(local, context, log, record, decision, out)?;
+        let (kind, outcome_at) = append::log_decision(step, log, record, decision)?;
         let reconciliation = Reconciliation {
             pair: position,
             kind,
             outcome_at,
         };
         if kind != ReconciliationKind::Stands {
-            out.push(Effect::Reconciled(reconciliation));
+            step.out.push(Effect::Reconciled(reconciliation));
         }
         Ok(Some(reconciliation))
     }
@@ -269,9 +262,9 @@ fn decode_without_index(orphan: &Orphan) -> Record {
 }
 
 /// Returns the namespace's policy. `Merge` takes effect only when every replica can read merged records.
-fn policy_in_force(local: &LocalReplica, context: &Context<'_>) -> ConflictPolicy {
-    match context.clients.conflict_policy(local.shard()) {
-        ConflictPolicy::Merge if !context.stored.may_use(features::MERGE) => {
+fn policy_in_force(step: &Step<'_>) -> ConflictPolicy {
+    match step.clients.conflict_policy(step.shard()) {
+        ConflictPolicy::Merge if !step.stored.may_use(features::MERGE) => {
             ConflictPolicy::ReapplyIfUnchanged
         }
         policy => policy,

@@ -18,9 +18,10 @@ use super::sent_chunk::SentChunk;
 use super::window::Window;
 use crate::assignment::Assignment;
 use crate::policy::ReplicationFormat;
-use crate::shard::effect::{Bulk, Context, Effect};
+use crate::shard::effect::{Bulk, Effect};
 use crate::shard::local::LocalReplica;
 use crate::shard::message::{Ack, Echo, Message, NO_STREAM, Records, Subscribe};
+use crate::shard::step::Step;
 use crate::store::{SnapshotProgress, StoreError};
 use crate::time::Instant;
 use std::collections::{BTreeMap, VecDeque};
@@ -305,8 +306,12 @@ impl Streams {
 
     /// Sends the commit point of an `in_sync` shard to the followers, unless uncommitted records mean that another
     /// commit will follow soon.
-    pub fn send_commit(&self, local: &LocalReplica, epoch: Epoch, out: &mut Vec<Effect>) {
-        let Some(commit) = local.committed().filter(|_| local.uncommitted() == 0) else {
+    pub fn send_commit(&self, step: &mut Step<'_>, epoch: Epoch) {
+        let Some(commit) = step
+            .local
+            .committed()
+            .filter(|_| step.local.uncommitted() == 0)
+        else {
             return;
         };
         let has_all = |(_, s): &(&ReplicaId, &Subscriber)| !s.copying && s.sent >= commit;
@@ -317,12 +322,9 @@ impl Streams {
                 records: Vec::new(),
                 commit,
                 may_wait: false,
-                catches_up: follower.is_catching_up(local, *replica),
+                catches_up: follower.is_catching_up(step.local, *replica),
             };
-            out.push(Effect::Send {
-                to: replica.node,
-                message: Message::Records(update),
-            });
+            step.send(replica.node, Message::Records(update));
         }
     }
 
@@ -331,18 +333,16 @@ impl Streams {
     /// briefly.
     pub fn send_records(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         log: &mut Log,
         may_wait: bool,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let (upto, commit) = match local.committed() {
-            Some(committed) => (local.position(), committed),
-            None => (local.durable(), LogPosition::ZERO),
+        let (upto, commit) = match step.local.committed() {
+            Some(committed) => (step.local.position(), committed),
+            None => (step.local.durable(), LogPosition::ZERO),
         };
         // `steps` holds the byte sizes of messages and of reads from the store.
-        let steps = local.settings().steps;
+        let steps = step.local.settings().steps;
         let mut encoder = WireEncoder::default();
         for (replica, follower) in &mut self.followers {
             follower.held_back = false;
@@ -362,9 +362,9 @@ impl Streams {
                 };
                 // While the link has a backlog, a follower that is catching up gets one small message per
                 // acknowledgement. So does every follower while the send queue is full.
-                let is_backlogged = context.pace.is_queue_full(replica.node)
-                    || follower.is_catching_up(local, *replica)
-                        && !context.pace.has_capacity(replica.node, Bulk::Records);
+                let is_backlogged = step.pace.is_queue_full(replica.node)
+                    || follower.is_catching_up(step.local, *replica)
+                        && !step.pace.has_capacity(replica.node, Bulk::Records);
                 if is_backlogged && !follower.window.is_empty() {
                     follower.held_back = true;
                     break;
@@ -380,7 +380,7 @@ impl Streams {
                         follower.held_back = true;
                         break;
                     }
-                    None => match read_after(local, context, follower.sent) {
+                    None => match read_after(step, follower.sent) {
                         Ok(records) => {
                             if let Some(last) = records.back().map(|it| it.record.position) {
                                 follower.window.on_store_read(last);
@@ -391,7 +391,7 @@ impl Streams {
                         }
                         Err(error) => {
                             // The follower resubscribes when a pulse shows that it lacks records.
-                            log.on_unreadable(local, *replica, follower.sent, error)?;
+                            log.on_unreadable(step.local, *replica, follower.sent, error)?;
                             follower.window.close();
                             break;
                         }
@@ -412,16 +412,17 @@ impl Streams {
                     records,
                     commit,
                     may_wait,
-                    catches_up: follower.is_catching_up(local, *replica),
+                    catches_up: follower.is_catching_up(step.local, *replica),
                 });
-                out.push(Effect::Send {
-                    to: replica.node,
-                    message,
-                });
+                step.send(replica.node, message);
             }
         }
-        if log.may_evict(local.durable()) {
-            log.evict(local.durable(), self.sent_to_all(local), context.pace);
+        if log.may_evict(step.local.durable()) {
+            log.evict(
+                step.local.durable(),
+                self.sent_to_all(step.local),
+                step.pace,
+            );
         }
         Ok(())
     }
@@ -440,23 +441,19 @@ impl Streams {
 }
 
 /// Reads from the store the records that are no longer cached.
-fn read_after(
-    local: &LocalReplica,
-    context: &Context<'_>,
-    after: LogPosition,
-) -> Result<VecDeque<CachedRecord>, StoreError> {
-    let (shard, generation) = (local.shard(), local.generation());
+fn read_after(step: &Step<'_>, after: LogPosition) -> Result<VecDeque<CachedRecord>, StoreError> {
+    let (shard, generation) = (step.shard(), step.local.generation());
     let from = after.version.next();
-    let bytes_max = local.settings().steps.records_bytes;
-    let mut records = match context.stored.records(shard, generation, from, bytes_max) {
+    let bytes_max = step.local.settings().steps.records_bytes;
+    let mut records = match step.stored.records(shard, generation, from, bytes_max) {
         Ok(records) => records,
         // A damaged primary (one that has found corrupt data, and that no healthy replica could replace) keeps serving.
         // A snapshot would not include the uncommitted records, so it sends those from memory.
         Err(error) => {
-            local.ignore_if_damaged(error.clone())?;
-            vec![local.next_from_memory(after).ok_or(error)?]
+            step.ignore_if_damaged(error.clone())?;
+            vec![step.local.next_from_memory(after).ok_or(error)?]
         }
     };
-    records.retain(|record| record.position <= local.durable());
+    records.retain(|record| record.position <= step.local.durable());
     Ok(records.into_iter().map(CachedRecord::new).collect())
 }

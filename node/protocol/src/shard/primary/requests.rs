@@ -6,8 +6,9 @@ use super::write::Admission;
 use super::{Primary, write};
 use crate::features::Feature;
 use crate::request::Op;
-use crate::shard::effect::{Context, Effect, ScrubPage, SubscriberCall, Write};
+use crate::shard::effect::{Effect, ScrubPage, SubscriberCall, Write};
 use crate::shard::local::{LocalReplica, storage_failure};
+use crate::shard::step::Step;
 use crate::shard::subscriber_call::DistributionReport;
 use crate::store::StoreError;
 use crate::time::Instant;
@@ -24,34 +25,26 @@ pub(super) fn overloaded(local: &LocalReplica) -> Failure {
 }
 
 impl Primary {
-    pub fn on_write(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        write: Write,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        self.submit_write(local, context, write, out)?;
-        self.advance_transactions(local, context, out)
+    pub fn on_write(&mut self, step: &mut Step<'_>, write: Write) -> Result<(), StoreError> {
+        self.submit_write(step, write)?;
+        self.advance_transactions(step)
     }
 
     /// Runs a write unless it is rejected, is held for a hand-over, or involves a transaction across shards.
     #[inline]
     pub(super) fn submit_write(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         write: Write,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let checked = self.check_serving(local, context);
+        let checked = self.check_serving(step.local, step.context);
         if let Err(failure) = checked
-            .and_then(|()| self.check_capacity(local))
-            .and_then(|()| self.check_room(local))
+            .and_then(|()| self.check_capacity(step.local))
+            .and_then(|()| self.check_room(step.local))
             .and_then(|()| self.transactions.check_readable())
             .and_then(|()| self.transactions.check_id_is_free(&write.request))
         {
-            write::refuse(write.caller, failure, out);
+            write::refuse(write.caller, failure, step.out);
             return Ok(());
         }
         let Some(mut write) = self.hand_over.hold(write) else {
@@ -60,14 +53,14 @@ impl Primary {
         for op in &mut write.request.ops {
             // Below this level, the addition runs as it does on an older node, and returns its result.
             if let Op::Add { no_result, .. } = op {
-                *no_result = *no_result && context.stored.may_use(Feature::Ledgers);
+                *no_result = *no_result && step.stored.may_use(Feature::Ledgers);
             }
         }
-        if !self.must_defer(local, context, &write) {
-            return self.run_write(local, context, write, out);
+        if !self.must_defer(step, &write) {
+            return self.run_write(step, write);
         }
-        if self.admit(local, context, &write, out)? {
-            self.defer_write(local, context, write, out);
+        if self.admit(step, &write)? {
+            self.defer_write(step, write);
         }
         Ok(())
     }
@@ -82,18 +75,12 @@ impl Primary {
     }
 
     /// Returns true if the write is new and may run now. Otherwise refuses it, or queues its stored outcome.
-    pub(super) fn admit(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        write: &Write,
-        out: &mut Vec<Effect>,
-    ) -> Result<bool, StoreError> {
-        let admission = write::admit(local, context, self.write_parts(), write, out)?;
+    pub(super) fn admit(&mut self, step: &mut Step<'_>, write: &Write) -> Result<bool, StoreError> {
+        let admission = write::admit(step, self.write_parts(), write)?;
         if let Admission::Duplicate(LoggedResponse { batch, response }) = admission {
             let reply_to = ReplyTo::for_write(write);
-            self.responses.push(local, reply_to, batch, response);
-            self.send_responses(local, context, out);
+            self.responses.push(step.local, reply_to, batch, response);
+            self.send_responses(step);
             return Ok(false);
         }
         Ok(matches!(admission, Admission::New))
@@ -103,30 +90,28 @@ impl Primary {
     #[inline]
     pub(super) fn run_write(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         write: Write,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let reply_to = ReplyTo::for_write(&write);
-        let logged = write::run(local, context, self.write_parts(), write, out)?;
+        let logged = write::run(step, self.write_parts(), write)?;
         let Some(logged) = logged else {
             // The write was rejected, or it now waits for the consent of a distribution's subscribers (an *open
             // update*). The record that opened the update must be replicated.
             return match self.distribution.has_open() {
-                true => self.replicate(local, context, out),
+                true => self.replicate(step),
                 false => Ok(()),
             };
         };
         let is_new = !logged.response.duplicate;
         if self
             .responses
-            .push(local, reply_to, logged.batch, logged.response)
+            .push(step.local, reply_to, logged.batch, logged.response)
         {
-            self.send_responses(local, context, out);
+            self.send_responses(step);
         }
-        if is_new && local.is_in_sync() {
-            self.replicate(local, context, out)?;
+        if is_new && step.local.is_in_sync() {
+            self.replicate(step)?;
         }
         Ok(())
     }
@@ -152,54 +137,41 @@ impl Primary {
     }
 
     /// Sends the responses that are ready, if the primary holds its lease.
-    pub(super) fn send_responses(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) {
-        let has_work = self.responses.has_settled(local) || self.distribution.waiting_callers() > 0;
-        if has_work && self.may_respond(local, context) {
-            self.responses
-                .send_ready(local, &self.tracker, context.now, out);
-            self.distribution.send_ready(local, out);
+    pub(super) fn send_responses(&mut self, step: &mut Step<'_>) {
+        let has_work =
+            self.responses.has_settled(step.local) || self.distribution.waiting_callers() > 0;
+        if has_work && self.may_respond(step) {
+            self.responses.send_ready(step, &self.tracker, step.now);
+            self.distribution.send_ready(step);
         }
     }
 
     /// Sends new records to the followers. They may buffer the records unless a response or a hand-over waits for them.
-    pub(super) fn replicate(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        let may_wait = !local.is_in_sync()
+    pub(super) fn replicate(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+        let may_wait = !step.local.is_in_sync()
             && !self.responses.is_waiting_for_copies()
             && !self.hand_over.is_active();
-        self.streams
-            .send_records(local, context, &mut self.log, may_wait, out)
+        self.streams.send_records(step, &mut self.log, may_wait)
     }
 
     pub fn on_subscriber(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         call: SubscriberCall,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        let checked = self.check_serving(local, context);
-        let checked = checked.and_then(|()| Distribution::check_supported(local, context));
-        if let Err(failure) = checked.and_then(|()| self.check_capacity(local)) {
-            distribution::refuse(call.caller, failure, out);
+        let checked = self.check_serving(step.local, step.context);
+        let checked = checked.and_then(|()| Distribution::check_supported(step));
+        if let Err(failure) = checked.and_then(|()| self.check_capacity(step.local)) {
+            distribution::refuse(call.caller, failure, step.out);
             return Ok(());
         }
-        if let Err(error) = self.distribution.load(local, context) {
-            distribution::refuse(call.caller, storage_failure(&error), out);
-            return local.ignore_if_damaged(error);
+        if let Err(error) = self.distribution.load(step) {
+            distribution::refuse(call.caller, storage_failure(&error), step.out);
+            return step.ignore_if_damaged(error);
         }
-        self.distribution.on_call(context, call, out);
-        self.decide_updates(local, context, out)?;
-        self.send_responses(local, context, out);
+        self.distribution.on_call(step, call);
+        self.decide_updates(step)?;
+        self.send_responses(step);
         Ok(())
     }
 
@@ -208,70 +180,52 @@ impl Primary {
     }
 
     /// Logs the outcomes of the open updates that have been decided.
-    fn decide_updates(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        if !self.distribution.has_open() || !self.may_log(local, context) {
+    fn decide_updates(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+        if !self.distribution.has_open() || !self.may_log(step) {
             return Ok(());
         }
         let log = &mut self.log;
-        while let Some((update, responses)) = self.distribution.decide(local, context, log, out)? {
+        while let Some((update, responses)) = self.distribution.decide(step, log)? {
             self.expiry.on_decided(update);
             for (reply_to, LoggedResponse { batch, response }) in responses {
-                self.responses.push(local, reply_to, batch, response);
+                self.responses.push(step.local, reply_to, batch, response);
             }
         }
-        self.replicate(local, context, out)
+        self.replicate(step)
     }
 
     /// Does the periodic work for subscribers: expires waiting callers, decides updates, and logs subscriber changes.
-    pub(super) fn serve_subscribers(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        if self.distribution.next_tick() > context.now {
+    pub(super) fn serve_subscribers(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+        if self.distribution.next_tick() > step.now {
             return Ok(());
         }
-        self.distribution.expire(context.now, out);
-        self.decide_updates(local, context, out)?;
-        if !self.may_log(local, context) {
+        self.distribution.expire(step.now, step.out);
+        self.decide_updates(step)?;
+        if !self.may_log(step) {
             return Ok(());
         }
         let log = &mut self.log;
-        self.distribution
-            .log_subscribers(local, context, log, out)?;
-        self.replicate(local, context, out)
+        self.distribution.log_subscribers(step, log)?;
+        self.replicate(step)
     }
 
     /// Starts comparing one page of objects across all replicas.
-    pub fn on_scrub(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        request: ScrubPage,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    pub fn on_scrub(&mut self, step: &mut Step<'_>, request: ScrubPage) -> Result<(), StoreError> {
         let checked = match self.scrubs.is_full() {
             true => Err(Failure::no(
                 Reason::Overloaded,
                 "too many pages of this shard are being compared; retry",
             )),
-            false => self.check_serving(local, context),
+            false => self.check_serving(step.local, step.context),
         };
         if let Err(failure) = checked {
-            out.push(Effect::Scrubbed {
+            step.out.push(Effect::Scrubbed {
                 caller: request.caller,
                 response: Err(failure),
             });
             return Ok(());
         }
         let (streams, tracker) = (&self.streams, &self.tracker);
-        self.scrubs
-            .begin(local, context, streams, tracker, request, out)
+        self.scrubs.begin(step, streams, tracker, request)
     }
 }

@@ -18,6 +18,7 @@ use super::tracker::Tracker;
 use crate::fence::is_fence;
 use crate::shard::effect::{Caller, DurabilityLevel, Effect, Write, WriteResponse};
 use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::time::{Duration, Instant};
 use std::collections::VecDeque;
 use understudy_proto::failure::{Failure, Reason};
@@ -189,30 +190,25 @@ impl ResponseQueue {
     }
 
     /// Sends the responses whose conditions are met. The caller must hold the lease.
-    pub fn send_ready(
-        &mut self,
-        local: &LocalReplica,
-        tracker: &Tracker,
-        now: Instant,
-        out: &mut Vec<Effect>,
-    ) {
+    pub fn send_ready(&mut self, step: &mut Step<'_>, tracker: &Tracker, now: Instant) {
         let is_settled =
-            |front: &PendingResponse| local.is_settled(front.batch, front.response.pair);
+            |front: &PendingResponse| step.local.is_settled(front.batch, front.response.pair);
         while self.unsettled.front().is_some_and(is_settled) {
             let pending = self.unsettled.pop_front().expect("the queue is not empty");
             match pending.acks {
                 AckPolicy::PrimaryOnly => {
                     self.bytes -= pending.bytes;
-                    out.push(pending.into_reply(local, tracker, true));
+                    step.out.push(pending.into_reply(step.local, tracker, true));
                 }
                 _ => self.awaiting_acks.push(pending),
             }
         }
         for pending in std::mem::take(&mut self.awaiting_acks) {
-            let has_acks = pending.has_required_acks(local, tracker);
+            let has_acks = pending.has_required_acks(step.local, tracker);
             if has_acks || now >= pending.deadline {
                 self.bytes -= pending.bytes;
-                out.push(pending.into_reply(local, tracker, has_acks));
+                step.out
+                    .push(pending.into_reply(step.local, tracker, has_acks));
             } else {
                 self.awaiting_acks.push(pending);
             }

@@ -20,14 +20,14 @@ use super::replication::Streams;
 use super::tracker::Tracker;
 use crate::features::SCRUBBED_OUTCOMES;
 use crate::shard::effect::{
-    AssignmentRequest, Caller, ClientSession, Context, Effect, ScrubPage, ScrubbedPage,
-    ScrubbedReplica,
+    AssignmentRequest, Caller, ClientSession, Effect, ScrubPage, ScrubbedPage, ScrubbedReplica,
 };
 use crate::shard::local::scrub::{
     OUTCOMES, digest, is_in_outcomes, outcome_entry, read_page, request_of,
 };
-use crate::shard::local::{LocalReplica, storage_failure};
+use crate::shard::local::storage_failure;
 use crate::shard::message::{Message, Scrub, ScrubEntry, Scrubbed};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::Instant;
 use bytes::Bytes;
@@ -103,12 +103,10 @@ impl Scrubs {
     /// Reads one page of objects, and requests the comparison from the secondaries.
     pub fn begin(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         streams: &Streams,
         tracker: &Tracker,
         request: ScrubPage,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let ScrubPage {
             caller,
@@ -119,16 +117,16 @@ impl Scrubs {
         } = request;
         let has_outcomes = is_in_outcomes(after.as_deref());
         let read = match read_page(
-            local,
-            context,
+            step.local,
+            step.context,
             after.as_deref(),
             bytes_max.min(SCRUB_PAGE_BYTES),
         ) {
             Ok(read) => read,
             Err(error) => {
                 let response = Err(storage_failure(&error));
-                out.push(Effect::Scrubbed { caller, response });
-                return local.ignore_if_damaged(error);
+                step.out.push(Effect::Scrubbed { caller, response });
+                return step.ignore_if_damaged(error);
             }
         };
         let (entries, sizes): (Vec<ScrubEntry>, Vec<usize>) = read.items.into_iter().unzip();
@@ -136,11 +134,11 @@ impl Scrubs {
             .last()
             .filter(|_| !read.done)
             .map(|it| it.key.clone());
-        let outcomes_follow = !has_outcomes && context.stored.may_use(SCRUBBED_OUTCOMES);
+        let outcomes_follow = !has_outcomes && step.stored.may_use(SCRUBBED_OUTCOMES);
         let mut page = PageScrub {
             caller,
             deadline,
-            from: local.visible(),
+            from: step.local.visible(),
             next: last.or(outcomes_follow.then_some(Bytes::from_static(OUTCOMES))),
             primary_wins,
             has_outcomes,
@@ -149,7 +147,7 @@ impl Scrubs {
             replies: BTreeMap::new(),
         };
         self.last_page += 1;
-        let assignment = local.assignment();
+        let assignment = step.local.assignment();
         page.replies.extend(
             assignment
                 .joining
@@ -158,7 +156,7 @@ impl Scrubs {
         );
         let digest = digest(&page.entries);
         for replica in assignment.secondaries.iter().copied() {
-            let follows = tracker.is_following(local, replica, context.now);
+            let follows = tracker.is_following(step.local, replica, step.now);
             if !follows || self.differing.contains(&replica) {
                 page.replies.insert(replica, ReplicaReply::Skipped);
                 continue;
@@ -173,30 +171,26 @@ impl Scrubs {
                 last: page.next.clone(),
                 // Dedup entries do not wait for the commit point.
                 at: if has_outcomes {
-                    local.position()
+                    step.local.position()
                 } else {
-                    local.objects_upto()
+                    step.local.objects_upto()
                 },
                 digest,
             };
-            out.push(Effect::Send {
-                to: replica.node,
-                message: Message::Scrub(scrub),
-            });
+            let (to, message) = (replica.node, Message::Scrub(scrub));
+            step.out.push(Effect::Send { to, message });
         }
         self.pages.insert(self.last_page, page);
-        self.finish(context.now, streams, out);
+        self.finish(step.now, streams, step.out);
         Ok(())
     }
 
     /// Handles a follower's response.
     pub fn on_scrubbed(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         streams: &Streams,
         scrubbed: Scrubbed,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let Some(page) = self.pages.get_mut(&scrubbed.number) else {
             return Ok(());
@@ -207,14 +201,14 @@ impl Scrubs {
         }
         let differs = match scrubbed.same {
             true => BTreeMap::new(),
-            false if page.has_outcomes => page.differing_outcomes(local, context, &scrubbed)?,
-            false => page.differences(local, context, &scrubbed)?,
+            false if page.has_outcomes => page.differing_outcomes(step, &scrubbed)?,
+            false => page.differences(step, &scrubbed)?,
         };
         page.replies.insert(
             scrubbed.copy,
             ReplicaReply::Received(scrubbed.stream, differs),
         );
-        self.finish(context.now, streams, out);
+        self.finish(step.now, streams, step.out);
         Ok(())
     }
 
@@ -248,17 +242,10 @@ impl Scrubs {
 
     /// Advances the repairs. Called once per heartbeat interval. An outvoted follower is demoted to joining, and then
     /// gets no records until it starts a snapshot. An outvoted primary requests a hand-over.
-    pub fn repair(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        streams: &mut Streams,
-        tracker: &mut Tracker,
-        out: &mut Vec<Effect>,
-    ) {
-        let assignment = local.assignment();
+    pub fn repair(&mut self, step: &mut Step<'_>, streams: &mut Streams, tracker: &mut Tracker) {
+        let assignment = step.local.assignment();
         let (secondaries, joining) = (&assignment.secondaries, &assignment.joining);
-        if local.is_damaged() {
+        if step.local.is_damaged() {
             // This replica was promoted only because no other was available. Any secondary that follows can take over.
             self.majority.extend(secondaries);
         }
@@ -276,7 +263,9 @@ impl Scrubs {
             |replica: &ReplicaId| self.differing.contains(replica) && self.majority.is_empty();
         if let Some(replica) = self.repairing.filter(needs_repair) {
             match secondaries.contains(&replica) {
-                true => out.push(Effect::Request(too_far_behind(local, replica))),
+                true => step
+                    .out
+                    .push(Effect::Request(too_far_behind(step.local, replica))),
                 false => {
                     streams.forget(replica);
                     tracker.forget(replica);
@@ -286,14 +275,15 @@ impl Scrubs {
         let targets = self.majority.iter().copied().filter(|replica| {
             let set = assignment.in_sync.as_ref();
             let member = set.is_none_or(|set| set.members.contains(replica));
-            member && tracker.is_following(local, *replica, context.now)
+            member && tracker.is_following(step.local, *replica, step.now)
         });
         let targets: Vec<ReplicaId> = targets.collect();
         if !targets.is_empty() {
             let to = targets[self.hand_overs % targets.len()];
             self.hand_overs += 1;
             let epoch = assignment.epoch;
-            out.push(Effect::Request(AssignmentRequest::HandOver { epoch, to }));
+            step.out
+                .push(Effect::Request(AssignmentRequest::HandOver { epoch, to }));
         }
     }
 
@@ -327,12 +317,7 @@ impl PageScrub {
     }
 
     /// Returns the keys on which the follower differs in a way that concurrent writes cannot explain.
-    fn differences(
-        &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        scrubbed: &Scrubbed,
-    ) -> Result<Differences, StoreError> {
+    fn differences(&self, step: &Step<'_>, scrubbed: &Scrubbed) -> Result<Differences, StoreError> {
         let mut differs = BTreeMap::new();
         for theirs in &scrubbed.entries {
             let same = match self.entry(&theirs.key) {
@@ -350,11 +335,11 @@ impl PageScrub {
             let beyond = scrubbed.more && upto.is_none_or(|upto| mine.key > *upto);
             // The follower may lack the object because of a later deletion. That can be checked here only if this disk
             // is not behind the follower.
-            if listed.contains(&mine.key) || beyond || local.visible() < scrubbed.at {
+            if listed.contains(&mine.key) || beyond || step.local.visible() < scrubbed.at {
                 continue;
             }
-            let (shard, generation) = (local.shard(), local.generation());
-            let current = context.stored.object(shard, generation, &mine.key)?;
+            let (shard, generation) = (step.shard(), step.local.generation());
+            let current = step.stored.object(shard, generation, &mine.key)?;
             let unchanged = current.is_some_and(|object| object.last.pair == mine.pair);
             if unchanged {
                 differs.insert(mine.key.clone(), None);
@@ -367,8 +352,7 @@ impl PageScrub {
     /// that is still as in the page must be the same there, unless it has come and gone in between.
     fn differing_outcomes(
         &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         scrubbed: &Scrubbed,
     ) -> Result<Differences, StoreError> {
         let listed: BTreeMap<_, _> = scrubbed.entries.iter().map(|it| (&it.key, it)).collect();
@@ -389,12 +373,9 @@ impl PageScrub {
             };
             // The position in a client's state is not that of its last change, and the state goes when the session ends.
             let is_permanent = id.client == ClientId(0)
-                || id.client.is_uuid_v7()
-                    && context.clients.session(id.client) == ClientSession::Open;
+                || id.client.is_uuid_v7() && step.clients.session(id.client) == ClientSession::Open;
             let may_be_new = *pair > self.from || id.sequence == Sequence(0) && !is_permanent;
-            let current = local
-                .dedup(context, id)?
-                .map(|(_, it)| outcome_entry(id, &it).0);
+            let current = step.dedup(id)?.map(|(_, it)| outcome_entry(id, &it).0);
             if current.as_ref() == mine && (mine.is_some() || !may_be_new) {
                 differs.insert(key.clone(), theirs.cloned());
             }

@@ -9,8 +9,7 @@
 //! Ignoring a request is safe, because it is the same as losing it. If messages are reordered, a chunk is sent twice,
 //! which is also safe.
 
-use crate::shard::effect::Context;
-use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::store::SnapshotProgress;
 use crate::time::Instant;
 
@@ -29,17 +28,16 @@ impl SentChunk {
     /// request arrives. `answered_beacon` is the send time of the newest beacon to which the follower has responded.
     pub fn is_in_flight(
         &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         answered_beacon: Option<Instant>,
         requested: &SnapshotProgress,
     ) -> bool {
         // Without beacons nothing would show a loss.
-        let sends_beacons = context.lease.beacon_lease(context.now).is_some();
-        let limit = local.interval().scale(IN_FLIGHT_INTERVALS_MAX, 1);
+        let sends_beacons = step.lease.beacon_lease(step.now).is_some();
+        let limit = step.interval().scale(IN_FLIGHT_INTERVALS_MAX, 1);
         self.starts_at == *requested
             && sends_beacons
             && answered_beacon.is_none_or(|sent| sent <= self.sent_at)
-            && context.now.since(self.sent_at) < limit
+            && step.now.since(self.sent_at) < limit
     }
 }

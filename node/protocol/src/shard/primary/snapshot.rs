@@ -26,9 +26,9 @@ use super::replication::Streams;
 use super::tracker::Tracker;
 use super::trim::{Trimming, full_log_bytes};
 use crate::shard::branch;
-use crate::shard::effect::{Bulk, Context, Effect};
-use crate::shard::local::LocalReplica;
+use crate::shard::effect::Bulk;
 use crate::shard::message::{CopyChunk, Message};
+use crate::shard::step::Step;
 use crate::store::{SnapshotProgress, StoreError};
 use understudy_proto::LogPosition;
 
@@ -37,56 +37,49 @@ const LOG_FACTOR_MAX: u64 = 2;
 
 /// Sends the requested chunks, as far as the node's rate limit and the send queues allow.
 pub fn send_chunks(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &mut Step<'_>,
     log: &Log,
     tracker: &Tracker,
     trimming: &Trimming,
     streams: &mut Streams,
-    out: &mut Vec<Effect>,
 ) -> Result<(), StoreError> {
-    let pace = context.pace;
-    let may_send_to =
-        |node| pace.may_send_chunk(context.now) && pace.has_capacity(node, Bulk::Chunks);
+    let (pace, now) = (step.pace, step.now);
+    let may_send_to = |node| pace.may_send_chunk(now) && pace.has_capacity(node, Bulk::Chunks);
     while let Some((replica, stream, after)) = streams.take_chunk_request(may_send_to) {
-        let chunk = match next_chunk(local, context, log, tracker, trimming, stream, after) {
+        let chunk = match next_chunk(step, log, tracker, trimming, stream, after) {
             Ok(Some(chunk)) => chunk,
             Ok(None) => continue,
             // The follower retries with backoff.
             Err(error) => {
-                local.ignore_if_damaged(error)?;
+                step.ignore_if_damaged(error)?;
                 continue;
             }
         };
-        context.pace.on_chunk_sent(size_of(&chunk), context.now);
-        streams.on_chunk_sent(replica, chunk.starts_at.clone(), context.now);
-        out.push(Effect::Send {
-            to: replica.node,
-            message: Message::CopyChunk(Box::new(chunk)),
-        });
+        step.pace.on_chunk_sent(size_of(&chunk), step.now);
+        streams.on_chunk_sent(replica, chunk.starts_at.clone(), step.now);
+        step.send(replica.node, Message::CopyChunk(Box::new(chunk)));
     }
     Ok(())
 }
 
 /// Reads the chunk that continues the transfer from `starts_at`. Returns `None` if only records remain.
 fn next_chunk(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     log: &Log,
     tracker: &Tracker,
     trimming: &Trimming,
     stream: u64,
     starts_at: SnapshotProgress,
 ) -> Result<Option<CopyChunk>, StoreError> {
-    let (shard, generation) = (local.shard(), local.generation());
+    let (shard, generation) = (step.shard(), step.local.generation());
     let is_first = starts_at == (SnapshotProgress::Objects { after: None });
     let needed = match is_first {
-        true => earlier_log_start(local, context, log, tracker, trimming)?,
+        true => earlier_log_start(step, log, tracker, trimming)?,
         false => None,
     };
     let (from, checksum) = match needed {
         Some(needed) => needed,
-        None => objects_position(local, context, log)?,
+        None => objects_position(step, log)?,
     };
     let mut chunk = CopyChunk {
         epoch: log.epoch(),
@@ -95,12 +88,12 @@ fn next_chunk(
         starts_at,
         from,
         checksum,
-        epoch_starts: local.starts_upto(from).to_vec(),
-        at: local.objects_upto(),
+        epoch_starts: step.local.starts_upto(from).to_vec(),
+        at: step.local.objects_upto(),
         objects: Vec::new(),
         dedup: Vec::new(),
     };
-    let (stored, bytes_max) = (context.stored, local.settings().steps.chunk_bytes);
+    let (stored, bytes_max) = (step.stored, step.local.settings().steps.chunk_bytes);
     match &chunk.starts_at {
         SnapshotProgress::Objects { after } => {
             let after = after.as_deref();
@@ -120,7 +113,7 @@ fn next_chunk(
                 _ => SnapshotProgress::Records,
             };
             let last = page.items.last().map(|(id, _)| *id).filter(|_| !page.done);
-            let entries = local.entries_at_commit(page.items, *after, last);
+            let entries = step.local.entries_at_commit(page.items, *after, last);
             chunk.dedup = entries;
         }
         SnapshotProgress::Records => return Ok(None),
@@ -129,56 +122,55 @@ fn next_chunk(
 }
 
 /// Returns the position up to which the objects on disk reflect the log, and the running checksum there.
-fn objects_position(
-    local: &LocalReplica,
-    context: &Context<'_>,
-    log: &Log,
-) -> Result<(LogPosition, u64), StoreError> {
+fn objects_position(step: &Step<'_>, log: &Log) -> Result<(LogPosition, u64), StoreError> {
     // In an `in_sync` shard, the objects are between the durable commit point and the newest one.
-    let end = match local.is_in_sync() {
-        true => local.visible(),
-        false => local.durable(),
+    let end = match step.local.is_in_sync() {
+        true => step.local.visible(),
+        false => step.local.durable(),
     };
-    if end == local.durable() {
-        return Ok((end, local.durable_checksum()));
+    if end == step.local.durable() {
+        return Ok((end, step.local.durable_checksum()));
     }
-    let shard = local.shard();
+    let shard = step.shard();
     let missing = || StoreError::Corrupt(format!("shard {shard}: record {end} is missing"));
-    let checksum = log.checksum_at(local, context, end)?;
+    let checksum = log.checksum_at(step, end)?;
     Ok((end, checksum.ok_or_else(missing)?))
 }
 
 /// Returns an earlier position for the follower's log to begin after, with its checksum. Returns `None` if none is
 /// needed, or if the log from there is unavailable.
 fn earlier_log_start(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     log: &Log,
     tracker: &Tracker,
     trimming: &Trimming,
 ) -> Result<Option<(LogPosition, u64)>, StoreError> {
     // A damaged primary may be unable to read its log.
-    if local.is_damaged() {
+    if step.local.is_damaged() {
         return Ok(None);
     }
-    let bytes_max = full_log_bytes(local, context).saturating_mul(LOG_FACTOR_MAX);
+    let bytes_max = full_log_bytes(step).saturating_mul(LOG_FACTOR_MAX);
     // Every candidate has the trimmed records, even one that has not reported its position yet. In an `in_sync` shard, every
     // candidate has the committed ones.
-    let slowest = tracker.slowest(local).map(|from| from.max(local.base()));
-    let slowest = slowest
-        .filter(|from| !local.is_in_sync() && log.trim_points().bytes_after(*from) <= bytes_max);
-    let cut = local
+    let slowest = tracker
+        .slowest(step.local)
+        .map(|from| from.max(step.local.base()));
+    let slowest = slowest.filter(|from| {
+        !step.local.is_in_sync() && log.trim_points().bytes_after(*from) <= bytes_max
+    });
+    let cut = step
+        .local
         .assignment()
         .oldest_open_cut
-        .map(|from| from.max(local.base()));
-    let end = local.visible();
-    let is_in_log = |from: &LogPosition| branch::contains(local.starts_upto(end), end, *from);
-    let held = trimming.held_for_transfer(local, context, log, tracker);
+        .map(|from| from.max(step.local.base()));
+    let end = step.local.visible();
+    let is_in_log = |from: &LogPosition| branch::contains(step.local.starts_upto(end), end, *from);
+    let held = trimming.held_for_transfer(step, log, tracker);
     let starts = [cut, slowest, held].into_iter().flatten();
     let Some(from) = starts.filter(is_in_log).min() else {
         return Ok(None);
     };
-    let checksum = log.checksum_at(local, context, from)?;
+    let checksum = log.checksum_at(step, from)?;
     Ok(checksum.map(|checksum| (from, checksum)))
 }
 

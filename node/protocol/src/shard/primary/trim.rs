@@ -41,8 +41,7 @@ use super::log::Log;
 use super::log_holds::LogHolds;
 use super::tracker::{LogNeeded, Tracker};
 use crate::policy::LogHold;
-use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::store::{DiskSpace, StoreError};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeSet;
@@ -91,40 +90,41 @@ impl Trimming {
     /// Trims the log if a trim is due, which is about once a second. Only a serving primary calls this.
     pub fn trim(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         log: &mut Log,
         tracker: &Tracker,
         expiry: &mut DedupExpiry,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        if context.now < self.next_trim_at() {
+        if step.now < self.next_trim_at() {
             return Ok(());
         }
-        let has_released = self.compactions.poll(local, context, expiry);
-        if !has_released && context.now < self.next_trim {
+        let has_released = self.compactions.poll(step, expiry);
+        if !has_released && step.now < self.next_trim {
             return Ok(());
         }
-        self.next_trim = context.now.next_beat(TRIM_EVERY);
-        log.set_trim_step(trim_step(local, context));
-        log.measure_inherited(local, context)?;
+        self.next_trim = step.now.next_beat(TRIM_EVERY);
+        log.set_trim_step(trim_step(step));
+        log.measure_inherited(step)?;
         let mut lagging = BTreeSet::new();
         let compacted = self.compactions.released();
-        let upto = trim_target(local, context, log, tracker, compacted, &mut lagging);
-        self.demotions.update(local, lagging, out);
+        let upto = trim_target(step, log, tracker, compacted, &mut lagging);
+        self.demotions.update(step, lagging);
         // While the log is complete, replicas join without a snapshot.
-        let has_joins = !local.assignment().joining.is_empty() && local.base() > LogPosition::ZERO;
-        let wait = local
+        let has_joins =
+            !step.local.assignment().joining.is_empty() && step.local.base() > LogPosition::ZERO;
+        let wait = step
             .interval()
             .scale(RESUME_INTERVALS * u64::from(has_joins), 1);
-        let may_resume = context.now < *self.resume_by.get_or_insert(context.now + wait);
-        let is_low = is_space_low(local, context, tracker);
+        let may_resume = step.now < *self.resume_by.get_or_insert(step.now + wait);
+        let is_low = is_space_low(step, tracker);
         let waits_for_joins = has_joins && may_resume && !is_low;
-        self.holds.check_start(local, context)?;
-        let holds = current_holds(local, context, tracker);
-        let held = self.holds.limit(&holds, log.trim_points(), local.base());
+        self.holds.check_start(step)?;
+        let holds = current_holds(step, tracker);
+        let held = self
+            .holds
+            .limit(&holds, log.trim_points(), step.local.base());
         match upto.filter(|_| !waits_for_joins) {
-            Some(upto) => log.trim_to(local, context, held.map_or(upto, |it| it.min(upto)), out),
+            Some(upto) => log.trim_to(step, held.map_or(upto, |it| it.min(upto))),
             None => Ok(()),
         }
     }
@@ -132,82 +132,85 @@ impl Trimming {
     /// Returns the position after which a replica that catches up must receive every record, because a backup holds them.
     pub fn held_for_transfer(
         &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         log: &Log,
         tracker: &Tracker,
     ) -> Option<LogPosition> {
-        if local.in_sync_set().is_some_and(|set| !set.can_commit()) {
+        if step
+            .local
+            .in_sync_set()
+            .is_some_and(|set| !set.can_commit())
+        {
             return None;
         }
-        let holds = current_holds(local, context, tracker);
-        self.holds.oldest(&holds, log.trim_points(), local.base())
+        let holds = current_holds(step, tracker);
+        self.holds
+            .oldest(&holds, log.trim_points(), step.local.base())
     }
 }
 
 /// Returns the holds on the shard's log. None applies while disk space is low.
-fn current_holds(local: &LocalReplica, context: &Context<'_>, tracker: &Tracker) -> Vec<LogHold> {
-    match is_space_low(local, context, tracker) {
+fn current_holds(step: &Step<'_>, tracker: &Tracker) -> Vec<LogHold> {
+    match is_space_low(step, tracker) {
         true => Vec::new(),
-        false => context.clients.log_holds(local.shard()),
+        false => step.clients.log_holds(step.shard()),
     }
 }
 
 /// Returns the shard's log size without regard to the namespace's budget. The allowances for lagging followers are
 /// multiples of this size.
-pub fn full_log_bytes(local: &LocalReplica, context: &Context<'_>) -> u64 {
-    let retention = context.clients.log_retention(local.shard()).bytes;
-    retention.unwrap_or(local.settings().log_bytes)
+pub fn full_log_bytes(step: &Step<'_>) -> u64 {
+    let retention = step.clients.log_retention(step.shard()).bytes;
+    retention.unwrap_or(step.local.settings().log_bytes)
 }
 
 /// Whether the primary or a follower is short of disk space.
-fn is_space_low(local: &LocalReplica, context: &Context<'_>, tracker: &Tracker) -> bool {
-    context.stored.disk_space() != DiskSpace::Enough || tracker.has_low_space(local, context.now)
+fn is_space_low(step: &Step<'_>, tracker: &Tracker) -> bool {
+    step.stored.disk_space() != DiskSpace::Enough || tracker.has_low_space(step.local, step.now)
 }
 
-fn budget_share(local: &LocalReplica, context: &Context<'_>) -> Option<u64> {
-    let retention = context.clients.log_retention(local.shard());
-    retention.budget_share(local.settings().log_bytes)
+fn budget_share(step: &Step<'_>) -> Option<u64> {
+    let retention = step.clients.log_retention(step.shard());
+    retention.budget_share(step.local.settings().log_bytes)
 }
 
 /// Returns the number of bytes between two trim points.
-fn trim_step(local: &LocalReplica, context: &Context<'_>) -> u64 {
-    let step = local.settings().steps.trim_bytes;
-    budget_share(local, context).map_or(step, |share| step.min(share / POINTS_PER_SHARE))
+fn trim_step(step: &Step<'_>) -> u64 {
+    let bytes = step.local.settings().steps.trim_bytes;
+    budget_share(step).map_or(bytes, |share| bytes.min(share / POINTS_PER_SHARE))
 }
 
 /// Returns the last record that can be trimmed. Adds to `lagging` the secondaries for which the log can no longer be
 /// retained.
 fn trim_target(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     log: &Log,
     tracker: &Tracker,
     compacted: Option<LogPosition>,
     lagging: &mut BTreeSet<ReplicaId>,
 ) -> Option<LogPosition> {
-    let retention = context.clients.log_retention(local.shard());
-    let log_bytes = full_log_bytes(local, context);
-    let assignment = local.assignment();
+    let retention = step.clients.log_retention(step.shard());
+    let log_bytes = full_log_bytes(step);
+    let assignment = step.local.assignment();
     // The position of a joining replica is unknown until it subscribes, for example to a new primary.
     let is_unknown =
-        |replica: &ReplicaId| matches!(tracker.needs_log(local, *replica), LogNeeded::No);
-    let share = budget_share(local, context).filter(|_| !assignment.joining.iter().any(is_unknown));
+        |replica: &ReplicaId| matches!(tracker.needs_log(step.local, *replica), LogNeeded::No);
+    let share = budget_share(step).filter(|_| !assignment.joining.iter().any(is_unknown));
     let log_age_ms = retention
         .age
-        .unwrap_or(local.settings().log_age)
+        .unwrap_or(step.local.settings().log_age)
         .as_millis();
     let trim_points = log.trim_points();
-    let is_own_low = context.stored.disk_space() != DiskSpace::Enough;
-    let is_low = is_space_low(local, context, tracker);
+    let is_own_low = step.stored.disk_space() != DiskSpace::Enough;
+    let is_low = is_space_low(step, tracker);
     let target = match is_low {
-        false => trim_points.last_expired(context.wall_ms, |bytes_after, age_ms| {
+        false => trim_points.last_expired(step.wall_ms, |bytes_after, age_ms| {
             let exceeds_share = share.is_some_and(|share| bytes_after > share);
             bytes_after > log_bytes
                 || age_ms > log_age_ms
                 || (exceeds_share && age_ms >= BUDGET_AGE_MS_MIN)
         }),
-        true => trim_points.last_before(local.visible()),
+        true => trim_points.last_before(step.local.visible()),
     };
     let log_bytes = if is_own_low {
         log_bytes / LOW_SPACE_DIVISOR
@@ -215,17 +218,16 @@ fn trim_target(
         log_bytes
     };
     // A slow transfer would otherwise restart for ever.
-    let may_finish = |replica| !is_low && tracker.is_receiving(local, replica, context.now);
-    let target = target.max(compacted)?.min(local.visible());
+    let may_finish = |replica| !is_low && tracker.is_receiving(step.local, replica, step.now);
+    let target = target.max(compacted)?.min(step.local.visible());
     let mut upto = assignment
         .oldest_open_cut
         .map_or(target, |cut| target.min(cut));
     let is_over = |after, factor| {
         let lag = trim_points.bytes_after(after);
         let shard_bytes = || {
-            context
-                .stored
-                .replica_bytes(local.shard(), local.generation())
+            step.stored
+                .replica_bytes(step.shard(), step.local.generation())
         };
         lag > log_bytes.saturating_mul(factor)
             && (is_low || lag > shard_bytes() / SHARD_SIZE_DIVISOR)
@@ -233,8 +235,8 @@ fn trim_target(
     // A secondary that has not reported its position yet is given time to do so. Like every secondary, it has the
     // trimmed records.
     let lags_too_far = |replica| match tracker.furthest(replica) {
-        Some(furthest) => !tracker.is_new(local, replica, context.now) && is_over(furthest, 2),
-        None => tracker.is_stuck(local, replica, context.now) && is_over(local.base(), 2),
+        Some(furthest) => !tracker.is_new(step.local, replica, step.now) && is_over(furthest, 2),
+        None => tracker.is_stuck(step.local, replica, step.now) && is_over(step.local.base(), 2),
     };
     for replica in assignment
         .secondaries
@@ -242,13 +244,13 @@ fn trim_target(
         .chain(&assignment.joining)
         .copied()
     {
-        match tracker.needs_log(local, replica) {
+        match tracker.needs_log(step.local, replica) {
             LogNeeded::Required { after } => {
                 // This applies while a cut is open, too. The cut may stay open only because this secondary lacks the
                 // orphans' outcomes.
-                let lacks = after.max(local.base()) < target;
+                let lacks = after.max(step.local.base()) < target;
                 let may_demote =
-                    assignment.secondaries.contains(&replica) && local.may_demote(replica);
+                    assignment.secondaries.contains(&replica) && step.local.may_demote(replica);
                 if lacks && may_demote && lags_too_far(replica) {
                     lagging.insert(replica);
                 }
@@ -263,7 +265,7 @@ fn trim_target(
         }
     }
     // The last visible record always stays. Trimming less is safe for every follower and every open cut.
-    match upto < local.visible() {
+    match upto < step.local.visible() {
         true => Some(upto),
         false => trim_points.last_before(upto),
     }

@@ -6,8 +6,7 @@
 
 mod inherited;
 
-use crate::shard::effect::Context;
-use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use inherited::InheritedLog;
 use std::collections::VecDeque;
@@ -64,15 +63,10 @@ impl TrimPoints {
     }
 
     /// Measures a further part of the inherited log.
-    pub fn measure_inherited(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<(), StoreError> {
+    pub fn measure_inherited(&mut self, step: &Step<'_>) -> Result<(), StoreError> {
         let logged = self.bytes - std::mem::replace(&mut self.measured_at_bytes, self.bytes);
         let budget = logged.clamp(COUNT_BYTES.0, COUNT_BYTES.1);
-        self.inherited
-            .measure(local, context, budget, self.step_bytes)
+        self.inherited.measure(step, budget, self.step_bytes)
     }
 
     pub fn on_logged(&mut self, position: LogPosition, bytes: usize, wall_ms: u64) {

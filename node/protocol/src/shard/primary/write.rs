@@ -31,6 +31,7 @@ use crate::request::{Precondition, Request};
 use crate::shard::effect::{Caller, Context, DurabilityLevel, Effect, Write, WriteResponse};
 use crate::shard::local::disk_space::{reject_cleanup, reject_growth, reject_if_no_space};
 use crate::shard::local::{LocalReplica, storage_failure};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{LogPosition, RequestId};
@@ -70,15 +71,12 @@ impl From<StoreError> for WriteError {
 ///
 /// Returns `None` if the write waits for consent, or was refused. The refusal is then already in `out`.
 pub fn run(
-    local: &mut LocalReplica,
-    context: &Context<'_>,
+    step: &mut Step<'_>,
     parts: WriteParts<'_>,
     write: Write,
-    out: &mut Vec<Effect>,
 ) -> Result<Option<LoggedResponse>, StoreError> {
     let caller = write.caller;
-    check_and_log(local, context, parts, write, out)
-        .or_else(|error| on_error(local, caller, error, out).map(|()| None))
+    check_and_log(step, parts, write).or_else(|error| on_error(step, caller, error).map(|()| None))
 }
 
 /// The result of the checks that precede the execution of a write.
@@ -91,33 +89,25 @@ pub enum Admission {
 
 /// Like `run`, but neither executes nor logs the write. A write that has to wait for locks is checked before and after.
 pub fn admit(
-    local: &mut LocalReplica,
-    context: &Context<'_>,
+    step: &mut Step<'_>,
     mut parts: WriteParts<'_>,
     write: &Write,
-    out: &mut Vec<Effect>,
 ) -> Result<Admission, StoreError> {
-    let checked =
-        stored_response(local, context, &mut parts, write).and_then(|stored| match stored {
-            Some(response) => Ok(Admission::Duplicate(response)),
-            None => check_new(local, context, &mut parts, write).map(|()| Admission::New),
-        });
-    checked.or_else(|error| on_error(local, write.caller, error, out).map(|()| Admission::Refused))
+    let checked = stored_response(step, &mut parts, write).and_then(|stored| match stored {
+        Some(response) => Ok(Admission::Duplicate(response)),
+        None => check_new(step, &mut parts, write).map(|()| Admission::New),
+    });
+    checked.or_else(|error| on_error(step, write.caller, error).map(|()| Admission::Refused))
 }
 
 #[cold]
-fn on_error(
-    local: &LocalReplica,
-    caller: Caller,
-    error: WriteError,
-    out: &mut Vec<Effect>,
-) -> Result<(), StoreError> {
+fn on_error(step: &mut Step<'_>, caller: Caller, error: WriteError) -> Result<(), StoreError> {
     match error {
-        WriteError::Refused(failure) => refuse(caller, failure, out),
+        WriteError::Refused(failure) => refuse(caller, failure, step.out),
         WriteError::Store(error) => {
-            refuse(caller, storage_failure(&error), out);
+            refuse(caller, storage_failure(&error), step.out);
             // All reads for a record precede its first change, so the failed read has left the state intact.
-            local.ignore_if_damaged(error)?;
+            step.ignore_if_damaged(error)?;
         }
     }
     Ok(())
@@ -131,16 +121,14 @@ pub fn refuse(caller: Caller, failure: Failure, out: &mut Vec<Effect>) {
 
 /// Takes a write through all checks, and logs it if it passes them. Returns `None` if the write waits for consent.
 fn check_and_log(
-    local: &mut LocalReplica,
-    context: &Context<'_>,
+    step: &mut Step<'_>,
     mut parts: WriteParts<'_>,
     mut write: Write,
-    out: &mut Vec<Effect>,
 ) -> Result<Option<LoggedResponse>, WriteError> {
     let (id, is_first) = (write.request.id, is_first_attempt(&write.request));
 
     // A retry gets the stored outcome, even if a new request would be refused now.
-    if let Some(answer) = stored_response(local, context, &mut parts, &write)? {
+    if let Some(answer) = stored_response(step, &mut parts, &write)? {
         return Ok(Some(answer));
     }
 
@@ -151,39 +139,41 @@ fn check_and_log(
         return Ok(None);
     }
 
-    check_new(local, context, &mut parts, &write)?;
+    check_new(step, &mut parts, &write)?;
 
     // The request must not see objects whose time is over.
-    set_expiry_times(context, &mut write.request)?;
+    set_expiry_times(step.context, &mut write.request)?;
     let keys = write.request.keys();
     let keys = keys.filter(|key| !parts.distribution.blocks_key(key));
-    if !delete_due(local, context, parts.log, keys, out)? {
+    if !delete_due(step, parts.log, keys)? {
         return Err(deletions_pending().into());
     }
-    prepare_take(local, context, &mut write.request)?
-        .map_err(|failure| qualify_refusal(local, is_first, failure))?;
+    prepare_take(step, &mut write.request)?
+        .map_err(|failure| qualify_refusal(step.local, is_first, failure))?;
 
-    let call_result = call_function(local, context, parts.log, &mut write)?
-        .map_err(|failure| qualify_refusal(local, is_first, failure))?;
+    let call_result = call_function(step, parts.log, &mut write)?
+        .map_err(|failure| qualify_refusal(step.local, is_first, failure))?;
     // A function call that changes nothing needs no record if this is its first attempt. After a retry, another attempt
     // could still execute and get a different result, so the outcome must be logged.
     // A deletion that found nothing is logged too while orphans may return, and then has a reserved condition.
     let is_marked = || write.request.keys().any(|key| is_reserved(key));
     let needs_no_record = write.request.ops.is_empty() && is_first && !is_marked();
     if needs_no_record && let Some(result) = call_result {
-        return Ok(Some(unlogged_response(local, id, result)));
+        return Ok(Some(unlogged_response(step.local, id, result)));
     }
 
     // The write must not collide with an open update, and may itself need consent.
     let distribution = parts.distribution;
     distribution.check_write(&write)?;
-    match distribution.open(local, context, parts.log, &write, out)? {
+    match distribution.open(step, parts.log, &write)? {
         Opening::NotNeeded => {}
         Opening::Opened => return Ok(None),
-        Opening::Refused(failure) => return Err(qualify_refusal(local, is_first, failure).into()),
+        Opening::Refused(failure) => {
+            return Err(qualify_refusal(step.local, is_first, failure).into());
+        }
     }
 
-    let answer = execute_and_log(local, context, parts.log, write.request, call_result, out)?;
+    let answer = execute_and_log(step, parts.log, write.request, call_result)?;
     parts.expiry.on_entry(id.client);
     Ok(Some(answer))
 }
@@ -193,17 +183,16 @@ fn check_and_log(
 /// Returns the first outcome of a request that has run before.
 #[inline(always)]
 fn stored_response(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     parts: &mut WriteParts<'_>,
     write: &Write,
 ) -> Result<Option<LoggedResponse>, WriteError> {
     let id = write.request.id;
-    let stored = parts.expiry.entry(local, context, id)?;
+    let stored = parts.expiry.entry(step, id)?;
     if let Some((batch, entry)) = stored {
-        check_fence(local, &write.request, &entry)?;
-        check_same_content(local, parts.tracker, &write.request, batch, &entry)?;
-        return Ok(Some(duplicate_response(local, context, id, batch, entry)?));
+        check_fence(step.local, &write.request, &entry)?;
+        check_same_content(step.local, parts.tracker, &write.request, batch, &entry)?;
+        return Ok(Some(duplicate_response(step, id, batch, entry)?));
     }
     Ok(None)
 }
@@ -306,13 +295,12 @@ fn has_open_cut_before(local: &LocalReplica, position: LogPosition) -> bool {
 
 /// Returns the original outcome of a request that has already executed.
 fn duplicate_response(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     id: RequestId,
     batch: u64,
     entry: DedupEntry,
 ) -> Result<LoggedResponse, WriteError> {
-    let fate = local.fate(context, id, &entry)?;
+    let fate = step.local.fate(step.context, id, &entry)?;
     if fate == Fate::Unknown {
         let why = "a failover cut off this write, and it is not known whether it was applied afterwards; it will not run again";
         return Err(Failure::unknown(Reason::RequestExpired, why).into());
@@ -329,35 +317,26 @@ fn duplicate_response(
 
 /// Fails if a request without a dedup entry must not run.
 #[inline(always)]
-fn check_new(
-    local: &LocalReplica,
-    context: &Context<'_>,
-    parts: &mut WriteParts<'_>,
-    write: &Write,
-) -> Result<(), WriteError> {
-    check_admission(local, context, write)?;
+fn check_new(step: &Step<'_>, parts: &mut WriteParts<'_>, write: &Write) -> Result<(), WriteError> {
+    check_admission(step, write)?;
     // An id at or below its client's floor is refused, because its dedup entry may have expired. `answered_upto` is the
     // sequence number up to which the client needs no more responses.
     let (id, answered_upto) = (write.request.id, write.request.answered_upto);
-    Ok(parts.expiry.check(local, context, id, answered_upto)??)
+    Ok(parts.expiry.check(step, id, answered_upto)??)
 }
 
 /// Fails if a new request must not start now.
-fn check_admission(
-    local: &LocalReplica,
-    context: &Context<'_>,
-    write: &Write,
-) -> Result<(), Failure> {
-    if context.now >= write.deadline {
+fn check_admission(step: &Step<'_>, write: &Write) -> Result<(), Failure> {
+    if step.now >= write.deadline {
         // The client has timed out with an unknown outcome, and may have looked the outcome up since.
         let why = "the request's deadline passed before it could begin; it did not run";
         return Err(Failure::no(Reason::DeadlinePassed, why));
     }
-    if is_fence(&write.request) && local.assignment().oldest_open_cut.is_some() {
+    if is_fence(&write.request) && step.local.assignment().oldest_open_cut.is_some() {
         // If the missing store returns with the request, the fence would only turn that record into a conflict.
         return Err(Failure::no(Reason::NotAllowed, OPEN_CUT_MESSAGE));
     }
-    if !is_supported(context, &write.request) {
+    if !is_supported(step.context, &write.request) {
         // The node has checked the level in the managers' tables, and the store records that level a moment later.
         let why =
             "this node has not yet stored the cluster feature level that the request needs; retry";
@@ -367,7 +346,7 @@ fn check_admission(
         let why = "an update that needs consent cannot change a time to live";
         return Err(Failure::no(Reason::NotAllowed, why));
     }
-    if local.too_few_in_sync() {
+    if step.local.too_few_in_sync() {
         return Err(too_few_in_sync());
     }
     Ok(())
@@ -391,8 +370,7 @@ fn is_supported(context: &Context<'_>, request: &Request) -> bool {
 
 /// Calls the server-side function that the request names, which fills in the request's operations. Returns `None` if it names none.
 fn call_function(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     log: &Log,
     write: &mut Write,
 ) -> Result<Result<Option<CallResult>, Failure>, StoreError> {
@@ -404,7 +382,7 @@ fn call_function(
             "an update that needs consent must list its operations; it cannot call a function";
         return Ok(Err(Failure::no(Reason::NotAllowed, why)));
     }
-    Ok(compute(local, context, log, &call, &mut write.request)?.map(Some))
+    Ok(compute(step, log, &call, &mut write.request)?.map(Some))
 }
 
 /// Returns whether the sender guarantees that no earlier attempt can execute. Only function calls carry this guarantee.
@@ -441,14 +419,12 @@ fn unlogged_response(local: &LocalReplica, id: RequestId, result: CallResult) ->
 
 /// Evaluates the request against the newest state, and writes its record, objects and dedup entry in one batch.
 fn execute_and_log(
-    local: &mut LocalReplica,
-    context: &Context<'_>,
+    step: &mut Step<'_>,
     log: &mut Log,
     request: Request,
     call_result: Option<CallResult>,
-    out: &mut Vec<Effect>,
 ) -> Result<LoggedResponse, WriteError> {
-    let position = log.next_position(local);
+    let position = log.next_position(step.local);
     let reject = match &call_result {
         Some(result) if result.is_cleanup => reject_cleanup,
         _ => reject_if_no_space,
@@ -456,17 +432,17 @@ fn execute_and_log(
     let plain_key = PlainPut::operands(&request).map(|(key, _)| key.clone());
     let (mut body, written) = match (call_result, plain_key) {
         (None, Some(key)) if log.takes_plain_puts() => {
-            let mut before = local.newest(context, &key)?;
-            let header = local.build_record(context, position.epoch, ());
+            let mut before = step.newest(&key)?;
+            let header = step.local.build_record(step.context, position.epoch, ());
             if let Some(put) = PlainPut::run(&header, &request, before.as_ref()) {
-                return Ok(log_put(local, context, log, put, out)?);
+                return Ok(log_put(step, log, put)?);
             }
             perform(request, position, |other| match *other == key {
                 true => Ok(before.take()),
-                false => local.newest(context, other),
+                false => step.newest(other),
             })?
         }
-        (None, _) => perform(request, position, |key| local.newest(context, key))?,
+        (None, _) => perform(request, position, |key| step.newest(key))?,
         // The objects that the function has read are not read again.
         (
             Some(CallResult {
@@ -477,19 +453,21 @@ fn execute_and_log(
             _,
         ) => perform_computed(request, answer, position, |key| match seen.get(key) {
             Some(object) => Ok(object.clone()),
-            None => local.newest(context, key),
+            None => step.newest(key),
         })?,
     };
-    explain_failed_bound(local, context, &body.preconditions, &mut body.outcome)?;
-    if let Some(failure) = reject(context.stored.disk_space(), &body) {
+    explain_failed_bound(step, &body.preconditions, &mut body.outcome)?;
+    if let Some(failure) = reject(step.stored.disk_space(), &body) {
         return Err(failure.into());
     }
     let answer = new_response(body.outcome.clone(), position);
-    let fate = fate_record(local, context, &body)?;
-    let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
-    let batch = log.append(local, context, record, written, out);
+    let fate = fate_record(step, &body)?;
+    let record =
+        step.local
+            .build_record(step.context, position.epoch, Body::Request(Box::new(body)));
+    let batch = log.append(step, record, written);
     if let Some(fate) = fate {
-        log.append_own(local, context, fate, Written::default(), out);
+        log.append_own(step, fate, Written::default());
     }
     Ok(LoggedResponse {
         batch,
@@ -500,16 +478,15 @@ fn execute_and_log(
 /// Makes the outcome say so if a bound has just failed because the value is no counter.
 #[inline]
 pub fn explain_failed_bound(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     conditions: &[Precondition],
     outcome: &mut Outcome,
 ) -> Result<(), StoreError> {
     if let Outcome::ConditionFailed(index) = *outcome
         && let Precondition::AtLeast { key, name, .. } | Precondition::AtMost { key, name, .. } =
             &conditions[index as usize]
-        && context.stored.may_use(Feature::Ledgers)
-        && let Some(object) = local.newest(context, key)?
+        && step.stored.may_use(Feature::Ledgers)
+        && let Some(object) = step.newest(key)?
         && let Some(Value::Data(_)) = object.component(name).map(|it| &it.value)
     {
         *outcome = Outcome::NotACounter(index);
@@ -517,18 +494,12 @@ pub fn explain_failed_bound(
     Ok(())
 }
 
-fn log_put(
-    local: &mut LocalReplica,
-    context: &Context<'_>,
-    log: &mut Log,
-    put: PlainPut,
-    out: &mut Vec<Effect>,
-) -> Result<LoggedResponse, Failure> {
-    if let Some(failure) = reject_growth(context.stored.disk_space()) {
+fn log_put(step: &mut Step<'_>, log: &mut Log, put: PlainPut) -> Result<LoggedResponse, Failure> {
+    if let Some(failure) = reject_growth(step.stored.disk_space()) {
         return Err(failure);
     }
     let response = new_response(put.outcome(), put.position());
-    let batch = log.append_put(local, context, put, out);
+    let batch = log.append_put(step, put);
     Ok(LoggedResponse { batch, response })
 }
 

@@ -2,30 +2,25 @@
 //! lagged.
 
 use super::subscription::Subscription;
-use crate::shard::effect::{Context, Effect};
-use crate::shard::local::{LocalReplica, StagedDelta};
+use crate::shard::local::StagedDelta;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 
 /// Abandons a staged delta that has grown too large, or merges a complete one once all its batches are durable. Returns
 /// false if there was nothing to do.
-pub fn advance(
-    subscription: &mut Subscription,
-    local: &mut LocalReplica,
-    context: &Context<'_>,
-    out: &mut Vec<Effect>,
-) -> Result<bool, StoreError> {
-    match local.staged_delta() {
+pub fn advance(step: &mut Step<'_>, subscription: &mut Subscription) -> Result<bool, StoreError> {
+    match step.local.staged_delta() {
         StagedDelta::Incomplete => return Ok(false),
         StagedDelta::TooLarge => {
-            local.drop_staging(out);
+            step.local.drop_staging(step.out);
             subscription.refuse_delta();
-            subscription.subscribe(local, context, out);
+            subscription.subscribe(step);
         }
         StagedDelta::Complete => {
-            if local.is_flushed() {
-                local.switch_delta(context, out)?;
+            if step.local.is_flushed() {
+                step.local.switch_delta(step.context, step.out)?;
             }
-            subscription.on_staged(local.emitted(), context.now);
+            subscription.on_staged(step.local.emitted(), step.now);
         }
     }
     Ok(true)
@@ -35,18 +30,16 @@ pub fn advance(
 /// The corruption may be in the delta or in the live contents. No data are lost, because the replica is joining and has
 /// no diverged records.
 pub fn or_begin_snapshot(
+    step: &mut Step<'_>,
     subscription: &mut Subscription,
-    local: &mut LocalReplica,
-    context: &Context<'_>,
     has_delta: bool,
     result: Result<(), StoreError>,
-    out: &mut Vec<Effect>,
 ) -> Result<(), StoreError> {
     match result {
         Err(StoreError::Corrupt(_)) if has_delta => {
-            local.drop_staging(out);
-            let batch = local.begin_snapshot(out);
-            subscription.on_staged(batch, context.now);
+            step.local.drop_staging(step.out);
+            let batch = step.local.begin_snapshot(step.out);
+            subscription.on_staged(batch, step.now);
             Ok(())
         }
         done => done,

@@ -21,7 +21,7 @@ mod undo;
 
 use super::local::{LocalReplica, StagedDelta, disk_space};
 use super::message::{Branch, BranchMode, Message, Pulse, Records};
-use crate::shard::effect::{Context, Effect};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::Instant;
 use record_buffer::RecordBuffer;
@@ -45,15 +45,9 @@ pub struct Secondary {
 
 impl Secondary {
     /// Starts following `primary`.
-    pub fn new(
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        primary: NodeId,
-        epoch: Epoch,
-        out: &mut Vec<Effect>,
-    ) -> Secondary {
+    pub fn new(step: &mut Step<'_>, primary: NodeId, epoch: Epoch) -> Secondary {
         Secondary {
-            subscription: Subscription::new(local, context, primary, epoch, out),
+            subscription: Subscription::new(step, primary, epoch),
             buffer: RecordBuffer::default(),
             orphans: OrphanSubmission::default(),
             undo: Undo::default(),
@@ -72,14 +66,9 @@ impl Secondary {
     }
 
     /// Handles a new assignment with the same primary and epoch.
-    pub fn on_assignment(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) {
-        if self.subscription.phase() == Phase::Streaming && local.needs_rebuild() {
-            self.subscription.subscribe(local, context, out);
+    pub fn on_assignment(&mut self, step: &mut Step<'_>) {
+        if self.subscription.phase() == Phase::Streaming && step.local.needs_rebuild() {
+            self.subscription.subscribe(step);
         }
     }
 
@@ -115,166 +104,104 @@ impl Secondary {
     }
 
     /// Appends the buffered records. Called on each tick, and before any other input changes the replica.
-    pub fn append_buffered(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    pub fn append_buffered(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        let has_delta = local.has_delta_staged();
-        let result = self.append(local, context, out);
-        delta::or_begin_snapshot(
-            &mut self.subscription,
-            local,
-            context,
-            has_delta,
-            result,
-            out,
-        )
+        let has_delta = step.local.has_delta_staged();
+        let result = self.append(step);
+        delta::or_begin_snapshot(step, &mut self.subscription, has_delta, result)
     }
 
     /// Requests a new staleness bound for a waiting read. The next heartbeat (pulse) of an idle shard may be far off,
     /// but an unprompted acknowledgement makes the primary send one at once.
-    pub fn request_freshness(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) {
-        let elapsed = self.age_requested_at.map(|at| context.now.since(at));
+    pub fn request_freshness(&mut self, step: &mut Step<'_>) {
+        let elapsed = self.age_requested_at.map(|at| step.now.since(at));
         if self.subscription.phase() == Phase::Streaming
-            && elapsed.is_none_or(|ago| ago >= local.interval())
+            && elapsed.is_none_or(|ago| ago >= step.interval())
         {
-            self.age_requested_at = Some(context.now);
-            self.subscription.acknowledge(local, context, None, out);
+            self.age_requested_at = Some(step.now);
+            self.subscription.acknowledge(step, None);
         }
     }
 
     // ---- inputs
 
     /// Handles a message that passed `accepts`.
-    pub fn on_message(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        message: Message,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        let has_delta = local.has_delta_staged();
-        let result = self.handle(local, context, message, out);
-        delta::or_begin_snapshot(
-            &mut self.subscription,
-            local,
-            context,
-            has_delta,
-            result,
-            out,
-        )
+    pub fn on_message(&mut self, step: &mut Step<'_>, message: Message) -> Result<(), StoreError> {
+        let has_delta = step.local.has_delta_staged();
+        let result = self.handle(step, message);
+        delta::or_begin_snapshot(step, &mut self.subscription, has_delta, result)
     }
 
     /// Handles newly durable batches.
-    pub fn on_persisted(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        let has_delta = local.has_delta_staged();
-        let result = self.advance(local, context, out);
-        delta::or_begin_snapshot(
-            &mut self.subscription,
-            local,
-            context,
-            has_delta,
-            result,
-            out,
-        )
+    pub fn on_persisted(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+        let has_delta = step.local.has_delta_staged();
+        let result = self.advance(step);
+        delta::or_begin_snapshot(step, &mut self.subscription, has_delta, result)
     }
 
-    pub fn on_tick(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        let has_delta = local.has_delta_staged();
-        let result = self.retry_if_due(local, context, out);
-        delta::or_begin_snapshot(
-            &mut self.subscription,
-            local,
-            context,
-            has_delta,
-            result,
-            out,
-        )
+    pub fn on_tick(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+        let has_delta = step.local.has_delta_staged();
+        let result = self.retry_if_due(step);
+        delta::or_begin_snapshot(step, &mut self.subscription, has_delta, result)
     }
 
     // ---- handlers
 
-    fn handle(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        message: Message,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    fn handle(&mut self, step: &mut Step<'_>, message: Message) -> Result<(), StoreError> {
         match message {
-            Message::Branch(branch) => self.on_branch(local, context, branch, out),
-            Message::Records(records) => self.on_records(local, context, records, out),
-            Message::Pulse(pulse) => self.on_pulse(local, context, pulse, out),
+            Message::Branch(branch) => self.on_branch(step, branch),
+            Message::Records(records) => self.on_records(step, records),
+            Message::Pulse(pulse) => self.on_pulse(step, pulse),
             Message::CopyChunk(chunk) if self.subscription.phase() == Phase::Subscribing => {
                 if self.subscription.is_probing() {
-                    if let Some(is_confirmed) = local.is_confirmed_by(&chunk) {
-                        self.subscription
-                            .end_probe(is_confirmed, local, context, out);
+                    if let Some(is_confirmed) = step.local.is_confirmed_by(&chunk) {
+                        self.subscription.end_probe(step, is_confirmed);
                     }
-                } else if let Some(batch) = local.stage_snapshot_chunk(context, *chunk, out) {
-                    self.subscription.on_staged(batch, context.now);
+                } else if let Some(batch) =
+                    step.local
+                        .stage_snapshot_chunk(step.context, *chunk, step.out)
+                {
+                    self.subscription.on_staged(batch, step.now);
                 }
                 Ok(())
             }
             Message::Delta(chunk) if self.subscription.phase() == Phase::Subscribing => {
                 let refuses = self.subscription.refuses_delta();
-                if let Some(batch) = local.stage_delta_chunk(context, *chunk, refuses, out) {
-                    self.subscription.on_staged(batch, context.now);
+                if let Some(batch) =
+                    step.local
+                        .stage_delta_chunk(step.context, *chunk, refuses, step.out)
+                {
+                    self.subscription.on_staged(batch, step.now);
                 }
                 Ok(())
             }
             Message::Submitted(submitted) => {
                 let subscription = &self.subscription;
-                self.orphans
-                    .on_submitted(local, context, subscription, &submitted, out)
+                self.orphans.on_submitted(step, subscription, &submitted)
             }
             Message::Scrub(scrub) => {
                 self.scrubs.push(scrub);
-                self.scrubs.answer(local, context, &self.subscription, out)
+                self.scrubs.answer(step, &self.subscription)
             }
             _ => Ok(()),
         }
     }
 
-    fn advance(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    fn advance(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
         match self.subscription.phase() {
             Phase::Streaming => {
-                self.subscription.acknowledge(local, context, None, out);
-                self.scrubs
-                    .answer(local, context, &self.subscription, out)?;
+                self.subscription.acknowledge(step, None);
+                self.scrubs.answer(step, &self.subscription)?;
                 if self.buffer.has_rest() {
-                    self.append(local, context, out)?;
+                    self.append(step)?;
                 }
             }
-            Phase::Undoing { .. } => self.undo(local, context, out)?,
-            Phase::Staging { batch } if batch <= local.persisted() => {
-                if !delta::advance(&mut self.subscription, local, context, out)? {
-                    self.subscription.subscribe(local, context, out);
+            Phase::Undoing { .. } => self.undo(step)?,
+            Phase::Staging { batch } if batch <= step.local.persisted() => {
+                if !delta::advance(step, &mut self.subscription)? {
+                    self.subscription.subscribe(step);
                 }
             }
             Phase::Staging { .. } | Phase::Subscribing => {}
@@ -282,20 +209,14 @@ impl Secondary {
         Ok(())
     }
 
-    fn retry_if_due(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    fn retry_if_due(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
         match self.subscription.phase() {
-            Phase::Subscribing => self.subscription.subscribe_when_due(local, context, out),
-            Phase::Undoing { .. } => self.undo(local, context, out)?,
+            Phase::Subscribing => self.subscription.subscribe_when_due(step),
+            Phase::Undoing { .. } => self.undo(step)?,
             Phase::Streaming => {
-                if !delta::advance(&mut self.subscription, local, context, out)? {
+                if !delta::advance(step, &mut self.subscription)? {
                     let subscription = &self.subscription;
-                    self.orphans
-                        .submit_when_due(local, context, subscription, out)?;
+                    self.orphans.submit_when_due(step, subscription)?;
                 }
             }
             Phase::Staging { .. } => {}
@@ -304,71 +225,49 @@ impl Secondary {
     }
 
     /// Handles the primary's response to a subscription: starts streaming, undoing or rebuilding.
-    fn on_branch(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        branch: Branch,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    fn on_branch(&mut self, step: &mut Step<'_>, branch: Branch) -> Result<(), StoreError> {
         if self.subscription.phase() != Phase::Subscribing {
             return Ok(());
         }
         self.subscription.on_response();
-        let needs_rebuild = local.needs_rebuild();
+        let needs_rebuild = step.local.needs_rebuild();
         if branch.mode == BranchMode::Records && !needs_rebuild {
-            self.subscription.start_streaming(local, context.now);
-            self.subscription.acknowledge(local, context, None, out);
+            self.subscription.start_streaming(step.local, step.now);
+            self.subscription.acknowledge(step, None);
             return Ok(());
         }
-        if local.is_staging() {
+        if step.local.is_staging() {
             // The staged data are not on the primary's branch, or its log no longer reaches back to them. Restart the
             // transfer.
-            local.drop_staging(out);
-            self.subscription.subscribe(local, context, out);
+            step.local.drop_staging(step.out);
+            self.subscription.subscribe(step);
             return Ok(());
         }
         let rebuild = needs_rebuild || branch.mode == BranchMode::Rebuild;
-        self.undo = undo::begin(&mut self.subscription, local, branch.cut, rebuild);
+        self.undo = undo::begin(&mut self.subscription, step.local, branch.cut, rebuild);
         // The undo may add orphans before the submission's cursor, so restart the submission.
         self.orphans = OrphanSubmission::default();
-        self.undo(local, context, out)
+        self.undo(step)
     }
 
-    fn undo(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        undo::advance(&mut self.subscription, &mut self.undo, local, context, out)
+    fn undo(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+        undo::advance(step, &mut self.subscription, &mut self.undo)
     }
 
-    fn on_records(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        message: Records,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    fn on_records(&mut self, step: &mut Step<'_>, message: Records) -> Result<(), StoreError> {
         let may_buffer = self.subscription.phase() == Phase::Streaming
-            && !local.is_staging()
-            && local.settings().buffers_records;
+            && !step.local.is_staging()
+            && step.local.settings().buffers_records;
         match self.buffer.push(message) && may_buffer {
             true => Ok(()),
-            false => self.append(local, context, out),
+            false => self.append(step),
         }
     }
 
     /// Appends as many of the buffered records as the memory allows.
-    fn append(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    fn append(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
         // Commit points and the first record of an epoch pass, because a failover waits for them.
-        if context.pace.is_writer_full() && self.buffer.has_requests(local.received().epoch) {
+        if step.pace.is_writer_full() && self.buffer.has_requests(step.local.received().epoch) {
             return Ok(());
         }
         let Some(mut message) = self.buffer.take(self.subscription.stream()) else {
@@ -380,15 +279,17 @@ impl Secondary {
             Phase::Streaming | Phase::Subscribing
         );
         // Records that do not fit on the disk are requested again later, with a credit that fits.
-        let fits = disk_space::has_space_for(context.stored.disk_space(), &message.records);
-        if !is_ready || local.needs_rebuild() || !fits || local.awaits_chunks() {
+        let fits = disk_space::has_space_for(step.stored.disk_space(), &message.records);
+        if !is_ready || step.local.needs_rebuild() || !fits || step.local.awaits_chunks() {
             return Ok(());
         }
         // The primary sends records only to a follower without diverged records.
-        if local.must_become_lazy() && !local.is_staging() {
-            local.become_lazy(context, out)?;
+        if step.local.must_become_lazy() && !step.local.is_staging() {
+            step.local.become_lazy(step.context, step.out)?;
         }
-        let appended = local.append_records(context, message.records, message.commit, out)?;
+        let appended =
+            step.local
+                .append_records(step.context, message.records, message.commit, step.out)?;
         if !appended.rest.is_empty() {
             message.records = appended.rest;
             self.buffer.put_back(message);
@@ -397,67 +298,67 @@ impl Secondary {
             self.subscription.require_full_records();
         }
         if appended.progressed {
-            self.subscription.start_streaming(local, context.now);
+            self.subscription.start_streaming(step.local, step.now);
         }
-        if !delta::advance(&mut self.subscription, local, context, out)? && appended.gap {
-            self.subscription.subscribe(local, context, out);
+        if !delta::advance(step, &mut self.subscription)? && appended.gap {
+            self.subscription.subscribe(step);
         }
         Ok(())
     }
 
-    fn on_pulse(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        pulse: Pulse,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        local.on_echo(&pulse);
-        let response = local.respond_to_beacon(context, &pulse);
+    fn on_pulse(&mut self, step: &mut Step<'_>, pulse: Pulse) -> Result<(), StoreError> {
+        step.local.on_echo(&pulse);
+        let response = step.local.respond_to_beacon(step.context, &pulse);
         let subscription = &mut self.subscription;
         if subscription.phase() == Phase::Subscribing && subscription.count_probe_pulse() {
-            subscription.end_probe(false, local, context, out);
+            subscription.end_probe(step, false);
         }
         let primary = subscription.primary();
         let is_streaming = subscription.phase() == Phase::Streaming;
         // Records that flow control holds back are not lost. The acknowledgement below releases them.
-        let held_back_after = pulse.held_back_after.filter(|_| !local.is_staging());
+        let held_back_after = pulse.held_back_after.filter(|_| !step.local.is_staging());
         let sent = held_back_after.unwrap_or(pulse.position);
         // The primary drops the stream of a replica that an assignment omitted, even if the replica never sees that
         // assignment.
-        let resubscribe = (sent > local.received() && local.is_flushed() && self.buffer.is_empty())
-            || pulse.stream != subscription.stream();
-        let resubscribe = (resubscribe && subscription.is_stalled(local.interval(), context.now))
-            || (held_back_after.is_some() && subscription.has_more_credit(context));
-        if !is_streaming || resubscribe || local.is_staging() {
-            local.send_beacon_response(context, primary, pulse.epoch, response, out);
+        let resubscribe =
+            (sent > step.local.received() && step.local.is_flushed() && self.buffer.is_empty())
+                || pulse.stream != subscription.stream();
+        let resubscribe = (resubscribe && subscription.is_stalled(step.interval(), step.now))
+            || (held_back_after.is_some() && subscription.has_more_credit(step.context));
+        if !is_streaming || resubscribe || step.local.is_staging() {
+            step.local
+                .send_beacon_response(step.context, primary, pulse.epoch, response, step.out);
         }
         // A full disk stalls the stream, and the trim may end that. Every candidate has the record at the primary's base.
         if (!is_streaming || resubscribe)
-            && disk_space::reports_low_space(context)
-            && !local.is_truncating()
-            && !local.needs_rebuild()
+            && disk_space::reports_low_space(step.context)
+            && !step.local.is_truncating()
+            && !step.local.needs_rebuild()
         {
-            local.trim_to(context, pulse.base, out)?;
+            step.local.trim_to(step.context, pulse.base, step.out)?;
         }
         if !is_streaming {
             return Ok(());
         }
         if resubscribe {
-            subscription.subscribe(local, context, out);
+            subscription.subscribe(step);
             return Ok(());
         }
         // In an `in_sync` shard, the pulse carries the commit point when no records do.
-        if local.advance_commit(context, pulse.commit, out)? {
-            delta::advance(subscription, local, context, out)?;
+        if step
+            .local
+            .advance_commit(step.context, pulse.commit, step.out)?
+        {
+            delta::advance(step, subscription)?;
         }
         if subscription.phase() != Phase::Streaming {
-            local.send_beacon_response(context, primary, pulse.epoch, response, out);
+            step.local
+                .send_beacon_response(step.context, primary, pulse.epoch, response, step.out);
             return Ok(());
         }
         // Repeat the acknowledgement, because the primary depends on it and it may have been lost.
-        subscription.acknowledge(local, context, response, out);
-        local.trim_to(context, pulse.base, out)?;
+        subscription.acknowledge(step, response);
+        step.local.trim_to(step.context, pulse.base, step.out)?;
         Ok(())
     }
 }

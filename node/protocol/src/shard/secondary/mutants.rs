@@ -15,7 +15,7 @@ pub fn undo_order(descending: impl Iterator<Item = u64>) -> Vec<u64> {
     versions
 }
 
-// in scrub.rs: let is_due = |scrub: &mut Scrub| `scrub.at <= local.visible()`;
+// in scrub.rs: let is_due = |scrub: &mut Scrub| `scrub.at <= step.local.visible()`;
 pub fn may_compare(is_far_enough: bool) -> bool {
     is_far_enough || Mutant::ScrubComparesEarly.on()
 }

@@ -2,10 +2,10 @@
 //! page's log position.
 
 use super::subscription::{Phase, Subscription};
-use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalReplica;
+use crate::shard::effect::Effect;
 use crate::shard::local::scrub::{digest, read_page};
 use crate::shard::message::{Message, Scrub, ScrubEntry, Scrubbed};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use bytes::Bytes;
 use understudy_proto::limits::{SCRUB_PAGE_BYTES, SCRUB_PAGES_MAX};
@@ -26,40 +26,39 @@ impl ScrubQueue {
     /// Responds to the requests whose log position the follower has reached.
     pub fn answer(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         subscription: &Subscription,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let stream = subscription.stream();
         self.pages.retain(|scrub| scrub.stream == stream);
-        let is_stable = !local.is_staging() && !local.is_switching();
+        let is_stable = !step.local.is_staging() && !step.local.is_switching();
         if subscription.phase() != Phase::Streaming || !is_stable {
             return Ok(());
         }
-        let is_due = |scrub: &mut Scrub| scrub.at <= local.visible();
+        let is_due = |scrub: &mut Scrub| scrub.at <= step.local.visible();
         for scrub in self.pages.extract_if(.., is_due) {
-            let message = Message::Scrubbed(compare(local, context, scrub)?);
-            out.push(Effect::Send {
-                to: subscription.primary(),
-                message,
-            });
+            let (to, message) = (
+                subscription.primary(),
+                Message::Scrubbed(compare(step, scrub)?),
+            );
+            step.out.push(Effect::Send { to, message });
         }
         Ok(())
     }
 }
 
-fn compare(
-    local: &LocalReplica,
-    context: &Context<'_>,
-    scrub: Scrub,
-) -> Result<Scrubbed, StoreError> {
+fn compare(step: &Step<'_>, scrub: Scrub) -> Result<Scrubbed, StoreError> {
     let inside = |key: &Bytes| scrub.last.as_ref().is_none_or(|last| key <= last);
     let (mut entries, mut bytes): (Vec<ScrubEntry>, usize) = (Vec::new(), 0);
     let mut after = scrub.after.clone();
     // A follower with extra keys in the range lists at most one and a half pages.
     let more = loop {
-        let page = read_page(local, context, after.as_deref(), SCRUB_PAGE_BYTES / 2)?;
+        let page = read_page(
+            step.local,
+            step.context,
+            after.as_deref(),
+            SCRUB_PAGE_BYTES / 2,
+        )?;
         let end = page.done || page.items.last().is_none_or(|(it, _)| !inside(&it.key));
         for (entry, size) in page.items.into_iter().filter(|(it, _)| inside(&it.key)) {
             bytes += size;
@@ -74,9 +73,9 @@ fn compare(
     Ok(Scrubbed {
         epoch: scrub.epoch,
         stream: scrub.stream,
-        copy: local.id(),
+        copy: step.local.id(),
         number: scrub.number,
-        at: local.objects_upto(),
+        at: step.local.objects_upto(),
         same,
         more,
         entries: if same { Vec::new() } else { entries },

@@ -5,9 +5,9 @@
 //! orphan the same outcome.
 
 use super::subscription::{Phase, Subscription};
-use crate::shard::effect::{Context, Effect};
-use crate::shard::local::{LocalReplica, OrphanProgress};
+use crate::shard::local::OrphanProgress;
 use crate::shard::message::{Message, Submit, Submitted};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::Instant;
 
@@ -33,63 +33,54 @@ impl OrphanSubmission {
     /// Submits the next orphans. If there are none, the message polls how far the earlier outcomes are durable.
     fn submit(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         subscription: &Subscription,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let follows = subscription.phase() == Phase::Streaming;
-        if local.orphans() == 0 || local.is_staging() || !follows {
+        if step.local.orphans() == 0 || step.local.is_staging() || !follows {
             return Ok(());
         }
-        if self.progress.is_new() && !local.is_orphan_log_flushed() {
+        if self.progress.is_new() && !step.local.is_orphan_log_flushed() {
             return Ok(());
         }
-        let orphans = self.progress.next_page(local.shard(), context)?;
-        (self.sent_at, self.awaits_response) = (Some(context.now), true);
+        let orphans = self.progress.next_page(step.shard(), step.context)?;
+        (self.sent_at, self.awaits_response) = (Some(step.now), true);
         self.has_page = !orphans.is_empty();
         let submit = Submit {
             epoch: subscription.epoch(),
             stream: subscription.stream(),
-            copy: local.id(),
+            copy: step.local.id(),
             orphans,
         };
-        out.push(Effect::Send {
-            to: subscription.primary(),
-            message: Message::Submit(submit),
-        });
+        step.send(subscription.primary(), Message::Submit(submit));
         Ok(())
     }
 
     /// Submits once per heartbeat interval while there are orphans, or after the timeout if a response is outstanding.
     pub fn submit_when_due(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         subscription: &Subscription,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let pause = match self.awaits_response {
-            true => local.interval().scale(TIMEOUT_INTERVALS, 1),
-            false if self.has_page => local.interval().scale(1, 1 << self.quick_retries),
-            false => local.interval(),
+            true => step.interval().scale(TIMEOUT_INTERVALS, 1),
+            false if self.has_page => step.interval().scale(1, 1 << self.quick_retries),
+            false => step.interval(),
         };
-        let early = |sent_at| context.now.since(sent_at) < pause;
+        let early = |sent_at| step.now.since(sent_at) < pause;
         if self.sent_at.is_some_and(early) {
             return Ok(());
         }
-        self.submit(local, context, subscription, out)
+        self.submit(step, subscription)
     }
 
     pub fn on_submitted(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         subscription: &Subscription,
         submitted: &Submitted,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        if subscription.phase() != Phase::Streaming || local.is_staging() {
+        if subscription.phase() != Phase::Streaming || step.local.is_staging() {
             return Ok(());
         }
         self.awaits_response = false;
@@ -98,10 +89,11 @@ impl OrphanSubmission {
             true => QUICK_RETRIES + 1,
             false => self.quick_retries.saturating_sub(1),
         };
-        let upto = local.durable().min(submitted.durable_on_all);
-        local.drop_orphans(self.progress.take_settled(upto), out);
+        let upto = step.local.durable().min(submitted.durable_on_all);
+        step.local
+            .drop_orphans(self.progress.take_settled(upto), step.out);
         if progressed {
-            self.submit(local, context, subscription, out)?;
+            self.submit(step, subscription)?;
         }
         Ok(())
     }

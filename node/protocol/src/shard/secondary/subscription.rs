@@ -3,10 +3,11 @@
 //! Messages may be lost, duplicated and reordered. A follower that misses one resubscribes from its position with a new
 //! *stream* number, and the primary's response says where the two logs diverge.
 
-use crate::shard::effect::{Context, Effect};
+use crate::shard::effect::Context;
 use crate::shard::local::disk_space::reports_low_space;
 use crate::shard::local::{LocalReplica, disk_space};
 use crate::shard::message::{Ack, BeaconResponse, Message, Subscribe};
+use crate::shard::step::Step;
 use crate::store::SnapshotProgress;
 use crate::time::{Duration, Instant};
 use understudy_proto::{Epoch, LogPosition, NodeId};
@@ -60,28 +61,22 @@ pub struct Subscription {
 impl Subscription {
     /// Starts following `primary`. Chunks that an earlier role staged must be durable first, as always: a record reads
     /// its objects from the disk, and is skipped if they are not in the state that it expects.
-    pub fn new(
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        primary: NodeId,
-        epoch: Epoch,
-        out: &mut Vec<Effect>,
-    ) -> Subscription {
+    pub fn new(step: &mut Step<'_>, primary: NodeId, epoch: Epoch) -> Subscription {
         let mut subscription = Subscription {
             epoch,
             primary,
             phase: Phase::Subscribing,
             stream: 0,
-            progress_at: context.now,
+            progress_at: step.now,
             retries: 0,
             refuses_delta: false,
             needs_logged_form: false,
             credit: 0,
-            probing: local.has_earlier_staging(epoch).then_some(0),
+            probing: step.local.has_earlier_staging(epoch).then_some(0),
         };
-        match local.is_staging() && !local.is_flushed() {
-            true => subscription.on_staged(local.emitted(), context.now),
-            false => subscription.subscribe(local, context, out),
+        match step.local.is_staging() && !step.local.is_flushed() {
+            true => subscription.on_staged(step.local.emitted(), step.now),
+            false => subscription.subscribe(step),
         }
         subscription
     }
@@ -119,18 +114,12 @@ impl Subscription {
     }
 
     /// Continues the staged snapshot if it is confirmed, and otherwise starts again.
-    pub fn end_probe(
-        &mut self,
-        is_confirmed: bool,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) {
+    pub fn end_probe(&mut self, step: &mut Step<'_>, is_confirmed: bool) {
         if !is_confirmed {
-            local.drop_staging(out);
+            step.local.drop_staging(step.out);
         }
         (self.probing, self.retries) = (None, 0);
-        self.subscribe(local, context, out);
+        self.subscribe(step);
     }
 
     // ---- phases
@@ -181,27 +170,22 @@ impl Subscription {
     // ---- messages to the primary
 
     /// Subscribes to everything after the follower's position, with a new stream number.
-    pub fn subscribe(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) {
-        self.probing = self.probing.filter(|_| local.is_staging());
-        if local.is_staging() && !self.is_probing() {
+    pub fn subscribe(&mut self, step: &mut Step<'_>) {
+        self.probing = self.probing.filter(|_| step.local.is_staging());
+        if step.local.is_staging() && !self.is_probing() {
             // The staged data are on this branch, and staging began after all diverged records were undone. So the
             // follower counts as being on this branch now, because the rest of the transfer may never fit on the disk.
-            local.set_followed(self.epoch);
+            step.local.set_followed(self.epoch);
         }
-        let resume_point = local.resume_point();
-        self.stream = local.next_stream();
-        self.progress_at = context.now;
+        let resume_point = step.local.resume_point();
+        self.stream = step.local.next_stream();
+        self.progress_at = step.now;
         self.phase = Phase::Subscribing;
-        self.credit = disk_space::credit(context.stored.disk_space());
+        self.credit = disk_space::credit(step.stored.disk_space());
         let message = Message::Subscribe(Box::new(Subscribe {
             epoch: self.epoch,
             stream: self.stream,
-            copy: local.id(),
+            copy: step.local.id(),
             position: resume_point.position,
             checksum: resume_point.checksum,
             epoch_starts: resume_point.epoch_starts,
@@ -211,68 +195,51 @@ impl Subscription {
                 .map(|_| SnapshotProgress::PROBE)
                 .or(resume_point.copying),
             base: resume_point.base,
-            delta_since: local.delta_since(self.refuses_delta),
+            delta_since: step.local.delta_since(self.refuses_delta),
             whole: self.needs_logged_form,
             knows_flow_control: true,
         }));
-        out.push(Effect::Send {
-            to: self.primary,
-            message,
-        });
+        step.send(self.primary, message);
     }
 
     /// Resubscribes if the response has timed out.
-    pub fn subscribe_when_due(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) {
-        let interval = local.interval();
+    pub fn subscribe_when_due(&mut self, step: &mut Step<'_>) {
+        let interval = step.interval();
         // A response may take longer than an interval, and each retry invalidates the previous response or causes a
         // chunk to be resent. So retries back off: immediately for chunks, and otherwise after a few attempts, because
         // a newly assigned primary may not know its role yet.
-        let doublings = match local.is_staging() {
+        let doublings = match step.local.is_staging() {
             true => self.retries,
             false => self.retries / RETRIES_PER_DOUBLING,
         };
         let timeout = interval.scale(1 << doublings.min(TIMEOUT_DOUBLINGS_MAX), 1);
-        if self.is_stalled(timeout, context.now) {
+        if self.is_stalled(timeout, step.now) {
             self.retries += 1;
-            self.subscribe(local, context, out);
+            self.subscribe(step);
         }
     }
 
     /// Acknowledges the durable position, together with the response to a lease request (beacon) if there is one.
     /// Staged data are acknowledged only once they are live.
-    pub fn acknowledge(
-        &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        beacon: Option<BeaconResponse>,
-        out: &mut Vec<Effect>,
-    ) {
-        if local.is_staging() {
+    pub fn acknowledge(&self, step: &mut Step<'_>, beacon: Option<BeaconResponse>) {
+        if step.local.is_staging() {
             return;
         }
         // Records that are being removed from the log must not be acknowledged, although they are still on disk.
-        let position = match local.is_truncating() {
+        let position = match step.local.is_truncating() {
             true => LogPosition::ZERO,
-            false => local.durable(),
+            false => step.local.durable(),
         };
         let ack = Ack {
             epoch: self.epoch,
             stream: self.stream,
-            copy: local.id(),
+            copy: step.local.id(),
             position,
-            sent: context.now,
+            sent: step.now,
             beacon,
-            revision: Some(local.assignment().revision),
-            low_space: beacon.is_some() && reports_low_space(context),
+            revision: Some(step.local.assignment().revision),
+            low_space: beacon.is_some() && reports_low_space(step.context),
         };
-        out.push(Effect::Send {
-            to: self.primary,
-            message: Message::Ack(ack),
-        });
+        step.send(self.primary, Message::Ack(ack));
     }
 }

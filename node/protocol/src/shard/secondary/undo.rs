@@ -2,8 +2,8 @@
 //! first, a few at a time.
 
 use super::subscription::{Phase, Subscription};
-use crate::shard::effect::{Context, Effect};
 use crate::shard::local::{LocalReplica, Salvage};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use understudy_proto::{LogPosition, Version};
 
@@ -43,64 +43,60 @@ pub fn begin(
 /// Undoes the next records once all emitted batches are durable. When the undo is complete, resubscribes or starts a
 /// snapshot.
 pub fn advance(
+    step: &mut Step<'_>,
     subscription: &mut Subscription,
     undo: &mut Undo,
-    local: &mut LocalReplica,
-    context: &Context<'_>,
-    out: &mut Vec<Effect>,
 ) -> Result<(), StoreError> {
     let Phase::Undoing { to, then_rebuild } = subscription.phase() else {
         return Ok(());
     };
-    if !local.is_flushed() || context.pace.is_writer_full() {
+    if !step.local.is_flushed() || step.pace.is_writer_full() {
         return Ok(());
     }
     let salvage = &mut undo.salvage;
-    if local.position().version > to.version && !local.cannot_undo() {
-        if undo_round(local, context, to, &mut undo.checked_from, out)? {
+    if step.local.position().version > to.version && !step.local.cannot_undo() {
+        if undo_round(step, to, &mut undo.checked_from)? {
             return Ok(());
         }
-        salvage.get_or_insert_with(|| Salvage::new(to, local.base()));
+        salvage.get_or_insert_with(|| Salvage::new(to, step.local.base()));
         subscription.start_undo(to, true);
     }
     while let Some(pending) = salvage {
-        if !local.is_flushed() {
+        if !step.local.is_flushed() {
             return Ok(());
         }
-        if local.salvage(context, pending, out)? {
+        if step.local.salvage(step.context, pending, step.out)? {
             *salvage = None;
         }
     }
     assert!(
-        local.position() == to || local.cannot_undo(),
+        step.local.position() == to || step.local.cannot_undo(),
         "{}: the undo must end at the divergence point",
-        local.shard()
+        step.shard()
     );
-    if then_rebuild || local.cannot_undo() {
-        let batch = local.begin_snapshot(out);
-        subscription.on_staged(batch, context.now);
+    if then_rebuild || step.local.cannot_undo() {
+        let batch = step.local.begin_snapshot(step.out);
+        subscription.on_staged(batch, step.now);
     } else {
-        subscription.subscribe(local, context, out);
+        subscription.subscribe(step);
     }
     Ok(())
 }
 
 /// Undoes one round of records, which ends early if they or their objects are large. Returns false if a record is unreadable.
 fn undo_round(
-    local: &mut LocalReplica,
-    context: &Context<'_>,
+    step: &mut Step<'_>,
     to: LogPosition,
     checked_from: &mut Option<Version>,
-    out: &mut Vec<Effect>,
 ) -> Result<bool, StoreError> {
-    let last = local.position().version.0;
+    let last = step.local.position().version.0;
     let first = match checked_from.filter(|first| first.0 <= last) {
         Some(first) => first.0,
         None => {
             let first = last
                 .saturating_sub(RECORDS_PER_ROUND as u64 - 1)
                 .max(to.version.0 + 1);
-            if !local.check_undo_from(context, Version(first))? {
+            if !step.local.check_undo_from(step.context, Version(first))? {
                 return Ok(false);
             }
             *checked_from = Some(Version(first));
@@ -109,8 +105,8 @@ fn undo_round(
     };
     let mut bytes = 0;
     for version in (first..=last).rev() {
-        bytes += local.undo(context, Version(version), out)?;
-        if bytes >= local.settings().steps.object_bytes {
+        bytes += step.local.undo(step.context, Version(version), step.out)?;
+        if bytes >= step.local.settings().steps.object_bytes {
             break;
         }
     }

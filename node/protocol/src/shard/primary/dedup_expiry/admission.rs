@@ -6,9 +6,9 @@
 use super::{DedupExpiry, shard_state};
 use crate::dedup::DedupEntry;
 use crate::record::expiry::{ClientState, client_state_id};
-use crate::shard::effect::{ClientSession, Context};
-use crate::shard::local::LocalReplica;
+use crate::shard::effect::ClientSession;
 use crate::shard::primary::key_expiry::has_lost_keys;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ClientId, LogPosition, RequestId, Revision, Sequence};
@@ -17,12 +17,11 @@ impl DedupExpiry {
     /// Returns a request's dedup entry, with the number of the batch that writes it.
     pub fn entry(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         id: RequestId,
     ) -> Result<Option<(u64, DedupEntry)>, StoreError> {
-        match id.client.is_keyed() || self.sequences.observe(local, context, id)? {
-            true => local.dedup(context, id),
+        match id.client.is_keyed() || self.sequences.observe(step, id)? {
+            true => step.dedup(id),
             false => Ok(None),
         }
     }
@@ -30,13 +29,12 @@ impl DedupExpiry {
     /// Returns the entry of a request id that another shard has admitted. Fails if there is none, but may have been one.
     pub fn entry_of_part(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         id: RequestId,
     ) -> Result<Result<Option<DedupEntry>, Failure>, StoreError> {
-        let checked = self.check_not_forgotten(local, context, id)?;
-        if (id.client.is_keyed() || self.sequences.may_have_entry(local, context, id)?)
-            && let Some((_, entry)) = local.dedup(context, id)?
+        let checked = self.check_not_forgotten(step, id)?;
+        if (id.client.is_keyed() || self.sequences.may_have_entry(step, id)?)
+            && let Some((_, entry)) = step.dedup(id)?
         {
             return Ok(Ok(Some(entry)));
         }
@@ -47,12 +45,11 @@ impl DedupExpiry {
     /// expired. Also records the client's mark.
     pub fn check(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         id: RequestId,
         mark: Sequence,
     ) -> Result<Result<(), Failure>, StoreError> {
-        if let Err(failure) = self.check_not_forgotten(local, context, id)? {
+        if let Err(failure) = self.check_not_forgotten(step, id)? {
             return Ok(Err(failure));
         }
         if !id.client.is_keyed() {
@@ -65,11 +62,10 @@ impl DedupExpiry {
     #[inline(always)]
     fn check_not_forgotten(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         id: RequestId,
     ) -> Result<Result<(), Failure>, StoreError> {
-        if self.may_be_lost(local, context, id.client)? {
+        if self.may_be_lost(step, id.client)? {
             let why = "this shard has lost outcomes on a damaged disk, so it cannot tell whether the request has run; it will not run now";
             return Ok(Err(
                 Failure::no(Reason::RequestExpired, why).for_this_attempt(true)
@@ -78,7 +74,7 @@ impl DedupExpiry {
         if id.client.is_keyed() {
             return Ok(Ok(()));
         }
-        let floor = self.sequences.floor(local, context, id.client)?;
+        let floor = self.sequences.floor(step, id.client)?;
         if id.sequence <= floor {
             let failure = Failure::unknown(
                 Reason::RequestExpired,
@@ -86,15 +82,15 @@ impl DedupExpiry {
             );
             return Ok(Err(failure.with("floor", floor.to_string())));
         }
-        let expired_at = self.shard_state(local, context)?.sessions;
-        if expired_at > Revision::ZERO && context.clients.revision() < expired_at {
+        let expired_at = self.shard_state(step)?.sessions;
+        if expired_at > Revision::ZERO && step.clients.revision() < expired_at {
             let failure = Failure::no(
                 Reason::Starting,
                 "this node's session table is older than the one by which the shard expired sessions; retry",
             );
             return Ok(Err(failure));
         }
-        let ended = || context.clients.session(id.client) == ClientSession::Ended;
+        let ended = || step.clients.session(id.client) == ClientSession::Ended;
         if expired_at > Revision::ZERO && ended() {
             let failure = Failure::unknown(
                 Reason::RequestExpired,
@@ -105,47 +101,41 @@ impl DedupExpiry {
         Ok(Ok(()))
     }
 
-    fn may_be_lost(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        client: ClientId,
-    ) -> Result<bool, StoreError> {
+    fn may_be_lost(&mut self, step: &Step<'_>, client: ClientId) -> Result<bool, StoreError> {
         let lost = match self.lost {
             Some(lost) => lost,
-            None => *self.lost.insert(local.lost_outcomes(context)?),
+            None => *self.lost.insert(step.local.lost_outcomes(step.context)?),
         };
         let Some(lost) = lost else {
             return Ok(false);
         };
         if client.is_keyed() {
             self.have_lost_keys_expired =
-                self.have_lost_keys_expired || !has_lost_keys(local, context)?;
+                self.have_lost_keys_expired || !has_lost_keys(step.local, step.context)?;
             return Ok(!self.have_lost_keys_expired);
         }
         Ok(lost.may_include_session(client)
-            && !context.clients.is_registered_after(client, self.began_at))
+            && !step.clients.is_registered_after(client, self.began_at))
     }
 }
 
 /// Whether an orphan without a dedup entry may have run on this branch after the divergence point, with its entry
 /// expiring since.
 pub fn may_have_run(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     client: ClientId,
     diverged_at: LogPosition,
 ) -> Result<bool, StoreError> {
-    let state = local.dedup(context, client_state_id(client))?;
+    let state = step.dedup(client_state_id(client))?;
     let own = state.map_or(LogPosition::ZERO, |(_, entry)| {
         ClientState::from_entry(&entry).removed
     });
-    let shard = shard_state(local, context)?;
+    let shard = shard_state(step)?;
     // A client whose session is known to be open was never removed completely, so its own state is sufficient.
     let is_open = !client.is_keyed()
-        && context.clients.session(client) == ClientSession::Open
-        && context.clients.revision() >= shard.sessions;
+        && step.clients.session(client) == ClientSession::Open
+        && step.clients.revision() >= shard.sessions;
     let removed = if is_open { own } else { own.max(shard.removed) };
-    let lost = local.lost_outcomes(context)?;
+    let lost = step.local.lost_outcomes(step.context)?;
     Ok(diverged_at < removed || lost.is_some_and(|it| diverged_at < it.before))
 }

@@ -6,12 +6,13 @@
 
 use crate::dedup::DedupEntry;
 use crate::record::{Body, Record};
-use crate::shard::effect::{Bulk, Context, Effect};
+use crate::shard::effect::Bulk;
 use crate::shard::local::LocalReplica;
 use crate::shard::message::{DeltaChunk, Message, Subscribe};
 use crate::shard::primary::log::Log;
 use crate::shard::primary::sent_chunk::SentChunk;
 use crate::shard::primary::tracker::Tracker;
+use crate::shard::step::Step;
 use crate::store::{SnapshotProgress, StoreError};
 use crate::time::Instant;
 use bytes::Bytes;
@@ -71,15 +72,11 @@ pub(super) struct ChangeSet {
 
 impl DeltaScan {
     /// Scans the next part of the log.
-    pub(super) fn read_log(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<(), StoreError> {
-        let (shard, generation) = (local.shard(), local.generation());
+    pub(super) fn read_log(&mut self, step: &Step<'_>) -> Result<(), StoreError> {
+        let (shard, generation) = (step.shard(), step.local.generation());
         let changes = &mut self.changes;
         let next = changes.upto.version.next();
-        let records = context
+        let records = step
             .stored
             .records(shard, generation, next, DELTA_READ_BYTES)?;
         if records.is_empty() {
@@ -111,8 +108,7 @@ impl DeltaScan {
     /// Reads the next changed objects to measure their size.
     pub(super) fn measure(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         mut after: Option<Bytes>,
     ) -> Result<(), StoreError> {
         let changes = &mut self.changes;
@@ -123,16 +119,16 @@ impl DeltaScan {
                 self.state = ScanState::Measuring { after };
                 return Ok(());
             }
-            let object = context
+            let object = step
                 .stored
-                .object(local.shard(), local.generation(), key)?;
+                .object(step.shard(), step.local.generation(), key)?;
             let bytes = key.len() + object.map_or(0, |object| object.encode().len());
             (count, read) = (count + 1, read + bytes);
             changes.bytes += bytes;
             after = Some(key.clone());
         }
         self.state = match changes.is_worth_it() {
-            true => ScanState::Ready { since: context.now },
+            true => ScanState::Ready { since: step.now },
             false => ScanState::Records,
         };
         Ok(())
@@ -157,12 +153,10 @@ impl DeltaScan {
     /// Sends the requested chunk, unless it is still in flight.
     pub(super) fn send_chunk(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         log: &Log,
         tracker: &Tracker,
         replica: ReplicaId,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let Some(subscribe) = self.pending.take() else {
             return Ok(());
@@ -172,35 +166,31 @@ impl DeltaScan {
             .unwrap_or(SnapshotProgress::Objects { after: None });
         let sent = self.sent.as_ref();
         let answered = tracker.answered_beacon(replica);
-        if sent.is_some_and(|sent| sent.is_in_flight(local, context, answered, &starts_at)) {
+        if sent.is_some_and(|sent| sent.is_in_flight(step, answered, &starts_at)) {
             return Ok(());
         }
         // The first transmission may still be in a full send queue. The follower will repeat its request.
         let is_repeated = sent.is_some_and(|sent| sent.starts_at == starts_at);
-        if is_repeated && !context.pace.has_capacity(replica.node, Bulk::Chunks) {
+        if is_repeated && !step.pace.has_capacity(replica.node, Bulk::Chunks) {
             return Ok(());
         }
-        let chunk = self.chunk(local, context, log.epoch(), subscribe.stream, starts_at)?;
+        let chunk = self.chunk(step, log.epoch(), subscribe.stream, starts_at)?;
         self.sent = Some(SentChunk {
             starts_at: chunk.starts_at.clone(),
-            sent_at: context.now,
+            sent_at: step.now,
         });
-        out.push(Effect::Send {
-            to: replica.node,
-            message: Message::Delta(Box::new(chunk)),
-        });
+        step.send(replica.node, Message::Delta(Box::new(chunk)));
         Ok(())
     }
 
     fn chunk(
         &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         epoch: Epoch,
         stream: u64,
         starts_at: SnapshotProgress,
     ) -> Result<DeltaChunk, StoreError> {
-        let (shard, generation, changes) = (local.shard(), local.generation(), &self.changes);
+        let (shard, generation, changes) = (step.shard(), step.local.generation(), &self.changes);
         let mut chunk = DeltaChunk {
             epoch,
             stream,
@@ -209,14 +199,14 @@ impl DeltaScan {
             since: self.since,
             upto: changes.upto,
             checksum: changes.checksum,
-            epoch_starts: local.starts_upto(changes.upto).to_vec(),
+            epoch_starts: step.local.starts_upto(changes.upto).to_vec(),
             // In an `in_sync` shard, the objects on disk are never past the commit point, whether or not that is
             // durable yet.
-            at: local.objects_upto(),
+            at: step.local.objects_upto(),
             objects: Vec::new(),
             dedup: Vec::new(),
         };
-        let (mut bytes, bytes_max) = (0, local.settings().steps.chunk_bytes);
+        let (mut bytes, bytes_max) = (0, step.local.settings().steps.chunk_bytes);
         match &chunk.starts_at {
             SnapshotProgress::Objects { after } => {
                 chunk.ends_at = SnapshotProgress::Dedup { after: None };
@@ -226,7 +216,7 @@ impl DeltaScan {
                         chunk.ends_at = SnapshotProgress::Objects { after: last };
                         break;
                     }
-                    let object = context.stored.object(shard, generation, key)?;
+                    let object = step.stored.object(shard, generation, key)?;
                     bytes += key.len() + object.as_ref().map_or(0, |o| o.encode().len());
                     last = Some(key.clone());
                     chunk.objects.push((key.clone(), object));
@@ -244,9 +234,9 @@ impl DeltaScan {
                     }
                     bytes += size;
                     last = Some(*id);
-                    entries.insert(*id, context.stored.dedup(shard, generation, *id)?);
+                    entries.insert(*id, step.stored.dedup(shard, generation, *id)?);
                 }
-                local.roll_back_to_commit(&mut entries);
+                step.local.roll_back_to_commit(&mut entries);
                 chunk.dedup = entries.into_iter().collect();
             }
             SnapshotProgress::Records => {}

@@ -50,12 +50,11 @@ use crate::features::Feature;
 use crate::outcome::Outcome;
 use crate::record::Record;
 use crate::request::Op;
-use crate::shard::effect::{
-    Caller, Context, DurabilityLevel, Effect, SubscriberCall, Write, WriteResponse,
-};
+use crate::shard::effect::{Caller, DurabilityLevel, Effect, SubscriberCall, Write, WriteResponse};
 use crate::shard::local::disk_space::{reject_growth, space_for_outcome};
-use crate::shard::local::{LocalReplica, storage_failure};
+use crate::shard::local::storage_failure;
 use crate::shard::primary::own_records::{append, log_internal};
+use crate::shard::step::Step;
 use crate::shard::subscriber_call::{DistributionReport, SubscriberReply, SubscriberRequest};
 use crate::store::{DiskSpace, StoreError};
 use crate::time::{Duration, Instant};
@@ -97,13 +96,13 @@ impl Distribution {
     // ---- loading
 
     /// Loads the subscribers and open updates from the committed objects, unless that was already done.
-    pub fn load(&mut self, local: &LocalReplica, context: &Context<'_>) -> Result<(), StoreError> {
+    pub fn load(&mut self, step: &Step<'_>) -> Result<(), StoreError> {
         // `clients` is this node's view of the tables, which includes the namespace's settings.
-        if self.loaded || !context.clients.is_distribution(local.shard()) {
+        if self.loaded || !step.clients.is_distribution(step.shard()) {
             return Ok(());
         }
         self.check_readable()?;
-        self.read_from_store(local, context).inspect_err(|error| {
+        self.read_from_store(step).inspect_err(|error| {
             self.subscribers = Subscribers::default();
             self.open = OpenUpdates::default();
             self.unreadable = Some(error.clone());
@@ -115,20 +114,22 @@ impl Distribution {
         self.unreadable.clone().map_or(Ok(()), Err)
     }
 
-    fn read_from_store(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<(), StoreError> {
-        let corrupt = |malformed| StoreError::Corrupt(format!("{}: {malformed}", local.shard()));
-        for (key, object) in local.committed_with_prefix(context, SUBSCRIBER_PREFIX)? {
+    fn read_from_store(&mut self, step: &Step<'_>) -> Result<(), StoreError> {
+        let corrupt = |malformed| StoreError::Corrupt(format!("{}: {malformed}", step.shard()));
+        for (key, object) in step
+            .local
+            .committed_with_prefix(step.context, SUBSCRIBER_PREFIX)?
+        {
             let (id, subscriber) = Subscriber::of_object(&key, &object).map_err(corrupt)?;
             let since = object.last.pair;
-            self.subscribers.add(id, subscriber, since, context.now);
+            self.subscribers.add(id, subscriber, since, step.now);
         }
-        for (key, object) in local.committed_with_prefix(context, OPEN_PREFIX)? {
+        for (key, object) in step
+            .local
+            .committed_with_prefix(step.context, OPEN_PREFIX)?
+        {
             let (id, update) = OpenUpdate::of_object(&key, &object).map_err(corrupt)?;
-            self.add_open((id, object.last.pair), &update, context.now);
+            self.add_open((id, object.last.pair), &update, step.now);
         }
         self.loaded = true;
         Ok(())
@@ -177,10 +178,10 @@ impl Distribution {
     // ---- subscribers
 
     /// Checks that the shard supports subscribers with consent.
-    pub fn check_supported(local: &LocalReplica, context: &Context<'_>) -> Result<(), Failure> {
-        let why = if !local.is_in_sync() || !context.clients.is_distribution(local.shard()) {
+    pub fn check_supported(step: &Step<'_>) -> Result<(), Failure> {
+        let why = if !step.local.is_in_sync() || !step.clients.is_distribution(step.shard()) {
             "subscribers consent only in a namespace of mode in_sync with one shard"
-        } else if !context.stored.may_use(Feature::Consent) {
+        } else if !step.stored.may_use(Feature::Consent) {
             "a member of the cluster has an older version, which does not support consent; upgrade it"
         } else {
             return Ok(());
@@ -188,12 +189,12 @@ impl Distribution {
         Err(Failure::no(Reason::NotAllowed, why))
     }
 
-    pub fn on_call(&mut self, context: &Context<'_>, call: SubscriberCall, out: &mut Vec<Effect>) {
+    pub fn on_call(&mut self, step: &mut Step<'_>, call: SubscriberCall) {
         let SubscriberCall { caller, request } = call;
-        let now = context.now;
+        let now = step.now;
         let answer = match request {
             SubscriberRequest::Subscribe(id, subscriber) => {
-                let space = context.stored.disk_space();
+                let space = step.stored.disk_space();
                 let result = self.subscribe(id, subscriber, caller, space, now);
                 result.transpose()
             }
@@ -219,7 +220,7 @@ impl Distribution {
             caller,
             response: answer,
         };
-        out.extend(answer.map(reply));
+        step.out.extend(answer.map(reply));
     }
 
     /// Registers a subscriber. Returns `None` if the reply is deferred until its record is committed.
@@ -314,42 +315,36 @@ impl Distribution {
     /// Opens the write as an update that waits for consent, if it requests consent and affects a subscriber.
     pub fn open(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         log: &mut Log,
         write: &Write,
-        out: &mut Vec<Effect>,
     ) -> Result<Opening, StoreError> {
         let Some(consent) = write.consent else {
             return Ok(Opening::NotNeeded);
         };
-        if let Err(failure) =
-            Distribution::check_supported(local, context).and(check_consent_time(consent))
-        {
+        if let Err(failure) = Distribution::check_supported(step).and(check_consent_time(consent)) {
             return Ok(Opening::Refused(failure));
         }
-        if matches!(context.stored.disk_space(), DiskSpace::Short { .. }) {
+        if matches!(step.stored.disk_space(), DiskSpace::Short { .. }) {
             // Even an update that only deletes is refused. A nearly full disk cannot log new subscribers, so they would
             // receive the update without having been consulted.
             let why = "this node's disk is nearly full: updates with consent are rejected until space is freed";
             return Ok(Opening::Refused(Failure::no(Reason::StorageFull, why)));
         }
-        self.load(local, context)?;
-        if self.subscribers.is_over_limit(context.now) {
+        self.load(step)?;
+        if self.subscribers.is_over_limit(step.now) {
             let why = format!(
                 "more than {SUBSCRIBERS_MAX} subscribers would have to be asked, and the rest would get the update unasked; let some subscribe without consent, or write without consent"
             );
             return Ok(Opening::Refused(Failure::no(Reason::NotAllowed, why)));
         }
-        self.sweep(context.now);
+        self.sweep(step.now);
         while self.subscribers.has_changes() {
             // Log pending scope changes first, so that each subscriber is consulted by its newest scope.
-            self.log_changes(local, context, log, out)?;
+            self.log_changes(step, log)?;
         }
-        let (id, position) = (write.request.id, log.next_position(local));
-        let (body, written) = perform(write.request.clone(), position, |key| {
-            local.newest(context, key)
-        })?;
+        let (id, position) = (write.request.id, log.next_position(step.local));
+        let (body, written) = perform(write.request.clone(), position, |key| step.newest(key))?;
         let keys: Vec<Bytes> = written.after.iter().map(|(key, _)| key.clone()).collect();
         let applies = matches!(body.outcome, Outcome::Applied(_));
         let affected = self.subscribers.affected(&keys, position);
@@ -366,16 +361,15 @@ impl Distribution {
             return Ok(Opening::Refused(Failure::no(Reason::Overloaded, why)));
         }
         let update = OpenUpdate::new(&write.request, consent, &written);
-        if !outcome_fits(local, context, &update, id, position)? {
+        if !outcome_fits(step, &update, id, position)? {
             let why = "the update is too large to wait for consent: its record would hold old, new and offered values; split it";
             return Ok(Opening::Refused(Failure::no(Reason::TooLarge, why)));
         }
         let (key, value) = (open_key(id), update.encode());
-        if let Err(failure) = log_internal(local, context, log, vec![Op::Put { key, value }], out)?
-        {
+        if let Err(failure) = log_internal(step, log, vec![Op::Put { key, value }])? {
             return Ok(Opening::Refused(failure));
         }
-        self.add_open((id, position), &update, context.now);
+        self.add_open((id, position), &update, step.now);
         // The last argument marks the caller as the first attempt, not a retry.
         self.open.add_caller(id, ReplyTo::for_write(write), false);
         Ok(Opening::Opened)
@@ -387,20 +381,15 @@ impl Distribution {
     /// update is decided. The primary must hold its lease and be able to commit.
     pub fn decide(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         log: &mut Log,
-        out: &mut Vec<Effect>,
     ) -> Result<Option<DecidedUpdate>, StoreError> {
-        let space = context.stored.disk_space();
-        while let Some(decided) = self
-            .open
-            .next_decided(&self.subscribers, space, context.now)
-        {
+        let space = step.stored.disk_space();
+        while let Some(decided) = self.open.next_decided(&self.subscribers, space, step.now) {
             let (update, is_accepted) = (decided.update, decided.declined.is_none());
-            let (body, written) = match build_outcome(local, context, log, decided) {
+            let (body, written) = match build_outcome(step, log, decided) {
                 Err(error) if is_accepted => {
-                    local.ignore_if_damaged(error)?;
+                    step.ignore_if_damaged(error)?;
                     self.open.mark_unreadable(update);
                     continue;
                 }
@@ -416,14 +405,14 @@ impl Distribution {
             }
             let answer = WriteResponse {
                 outcome: body.outcome.clone(),
-                pair: log.next_position(local),
+                pair: log.next_position(step.local),
                 duplicate: false,
                 copies_durable: 0,
                 fate: crate::dedup::Fate::InEffect,
                 level: DurabilityLevel::Primary,
                 recorded: true,
             };
-            let batch = append(local, context, log, body, written, out);
+            let batch = append(step, log, body, written);
             let waiting = self.open.close(update);
             for caller in waiting.cancelled_by {
                 let reply = SubscriberReply::Done;
@@ -450,13 +439,11 @@ impl Distribution {
     /// Logs the pending subscriber changes. Called periodically, so that many changes share one record.
     pub fn log_subscribers(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         log: &mut Log,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
-        self.sweep(context.now);
-        self.log_changes(local, context, log, out)
+        self.sweep(step.now);
+        self.log_changes(step, log)
     }
 
     fn sweep(&mut self, now: Instant) {
@@ -465,13 +452,7 @@ impl Distribution {
             .sweep(now, |id| open.consulting(id).is_some());
     }
 
-    fn log_changes(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        log: &mut Log,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    fn log_changes(&mut self, step: &mut Step<'_>, log: &mut Log) -> Result<(), StoreError> {
         let changes = self.subscribers.take_changes();
         if changes.is_empty() {
             return Ok(());
@@ -479,17 +460,17 @@ impl Distribution {
         let ops = changes
             .iter()
             .map(|(id, to, _)| change_to_op(*id, to.as_ref()));
-        let logged = log_internal(local, context, log, ops.collect(), out);
+        let logged = log_internal(step, log, ops.collect());
         let logged = logged.inspect_err(|error| {
             let callers = changes.iter().flat_map(|(_, _, callers)| callers);
-            callers.for_each(|caller| refuse(*caller, unknown_outcome(error), out));
+            callers.for_each(|caller| refuse(*caller, unknown_outcome(error), step.out));
         })?;
         for (id, to, callers) in changes {
             let (batch, position) = match &logged {
                 Ok(at) => *at,
                 Err(failure) => {
                     let callers = callers.into_iter();
-                    callers.for_each(|caller| refuse(caller, failure.clone(), out));
+                    callers.for_each(|caller| refuse(caller, failure.clone(), step.out));
                     continue;
                 }
             };
@@ -497,7 +478,7 @@ impl Distribution {
                 Some(_) => SubscriberReply::Subscribed(position),
                 None => SubscriberReply::Done,
             };
-            self.subscribers.on_logged(id, to, position, context.now);
+            self.subscribers.on_logged(id, to, position, step.now);
             let callers = callers.into_iter();
             self.replies
                 .extend(callers.map(|caller| (batch, position, caller, reply.clone())));
@@ -506,13 +487,13 @@ impl Distribution {
     }
 
     /// Sends the replies whose records are committed. The caller must hold the lease.
-    pub fn send_ready(&mut self, local: &LocalReplica, out: &mut Vec<Effect>) {
+    pub fn send_ready(&mut self, step: &mut Step<'_>) {
         let settled = |(batch, position, ..): &(u64, LogPosition, Caller, SubscriberReply)| {
-            local.is_settled(*batch, *position)
+            step.local.is_settled(*batch, *position)
         };
         while self.replies.front().is_some_and(settled) {
             let (_, _, caller, reply) = self.replies.pop_front().expect("the queue is not empty");
-            out.push(Effect::SubscriberResponse {
+            step.out.push(Effect::SubscriberResponse {
                 caller,
                 response: Ok(reply),
             });

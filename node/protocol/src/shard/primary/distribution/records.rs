@@ -8,9 +8,8 @@ use crate::evaluate::{Written, perform};
 use crate::object::LastWrite;
 use crate::outcome::Outcome;
 use crate::record::{Body, RequestBody};
-use crate::shard::effect::Context;
-use crate::shard::local::LocalReplica;
 use crate::shard::primary::log::Log;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use understudy_proto::limits::RECORD_BYTES_MAX;
 use understudy_proto::{LogPosition, RequestId};
@@ -22,8 +21,7 @@ const GROWTH_MARGIN: usize = 1_024;
 /// Whether the update would apply now, and the record that applies it would fit the size limit. That record can be
 /// larger than the one that opens the update, because it holds the old values as well as the new ones.
 pub fn outcome_fits(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     update: &OpenUpdate,
     id: RequestId,
     position: LogPosition,
@@ -37,13 +35,15 @@ pub fn outcome_fits(
     let (body, _) = perform(update.request(id), position, |read_key| {
         match *read_key == key {
             true => Ok(Some(object.clone())),
-            false => local.newest(context, read_key),
+            false => step.newest(read_key),
         }
     })?;
     if !matches!(body.outcome, Outcome::Applied(_)) {
         return Ok(false);
     }
-    let record = local.build_record(context, position.epoch, Body::Request(Box::new(body)));
+    let record =
+        step.local
+            .build_record(step.context, position.epoch, Body::Request(Box::new(body)));
     Ok(record.encode().bytes.len() + GROWTH_MARGIN <= RECORD_BYTES_MAX)
 }
 
@@ -51,15 +51,14 @@ pub fn outcome_fits(
 /// it did when it was opened. If it does not, the objects on which it depends have changed, which is reported as
 /// corruption.
 pub fn build_outcome(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     log: &Log,
     decided: Decided,
 ) -> Result<(RequestBody, Written), StoreError> {
     let id = decided.update;
-    let (position, key) = (log.next_position(local), open_key(id));
-    let corrupt = |why: &str| StoreError::Corrupt(format!("{}: {id} {why}", local.shard()));
-    let object = local.newest(context, &key)?;
+    let (position, key) = (log.next_position(step.local), open_key(id));
+    let corrupt = |why: &str| StoreError::Corrupt(format!("{}: {id} {why}", step.shard()));
+    let object = step.newest(&key)?;
     let object = object.ok_or_else(|| corrupt("is open, but its object is missing"))?;
     let (_, update) = OpenUpdate::of_object(&key, &object).map_err(|error| corrupt(error.0))?;
     if let Some(declined) = decided.declined {
@@ -67,7 +66,7 @@ pub fn build_outcome(
         return Ok(update.decline(id, object, outcome));
     }
     let request = update.request(id);
-    let performed = perform(request, position, |key| local.newest(context, key))?;
+    let performed = perform(request, position, |key| step.newest(key))?;
     match performed.0.outcome {
         Outcome::Applied(_) => Ok(performed),
         // No record may change the objects on which an open update depends.

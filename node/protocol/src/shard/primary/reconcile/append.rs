@@ -9,10 +9,10 @@ use crate::object::LastWrite;
 use crate::record::change::ObjectChange;
 use crate::record::conflict::{Conflict, ConflictBody, ConflictReason};
 use crate::record::{Body, Record, RequestBody};
-use crate::shard::effect::{Context, Effect};
-use crate::shard::local::LocalReplica;
+use crate::shard::effect::Context;
 use crate::shard::message::ReconciliationKind;
 use crate::shard::primary::log::Log;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::ttl;
 use understudy_proto::LogPosition;
@@ -20,26 +20,24 @@ use understudy_proto::limits::RECORD_BYTES_MAX;
 
 /// Returns the kind of the outcome, and the position of the record that has it.
 pub fn log_decision(
-    local: &mut LocalReplica,
-    context: &Context<'_>,
+    step: &mut Step<'_>,
     log: &mut Log,
     orphan: Record,
     decision: Decision,
-    out: &mut Vec<Effect>,
 ) -> Result<(ReconciliationKind, LogPosition), StoreError> {
     let (kind, body, written) = match decision {
         Decision::Present(outcome_at) => return Ok((ReconciliationKind::Stands, outcome_at)),
         Decision::Conflict(conflict, replaced) => {
-            return log_conflict(local, context, log, *conflict, replaced, out);
+            return log_conflict(step, log, *conflict, replaced);
         }
         Decision::Apply(changes) => {
             let mut body = to_log_again(orphan);
             let last = LastWrite {
-                pair: log.next_position(local),
+                pair: log.next_position(step.local),
                 request: body.id,
             };
             body.changes = changes;
-            let written = apply_with_index(local, context, &mut body.changes, last)?;
+            let written = apply_with_index(step, &mut body.changes, last)?;
             (ReconciliationKind::Applied, Body::Request(body), written)
         }
         Decision::Merge(merged) => {
@@ -64,17 +62,17 @@ pub fn log_decision(
         }
         Decision::Discard(conflict, replaced) => {
             let body = ConflictBody::discarded(*conflict, replaced);
-            let body = Body::Conflict(Box::new(with_fate(context, body)));
+            let body = Body::Conflict(Box::new(with_fate(step.context, body)));
             (ReconciliationKind::Discarded, body, Written::default())
         }
     };
     let fate = match &body {
-        Body::Request(body) => fate_record(local, context, body)?,
+        Body::Request(body) => fate_record(step, body)?,
         _ => None,
     };
-    let position = log.append_own(local, context, body, written, out);
+    let position = log.append_own(step, body, written);
     if let Some(fate) = fate {
-        log.append_own(local, context, fate, Written::default(), out);
+        log.append_own(step, fate, Written::default());
     }
     Ok((kind, position))
 }
@@ -102,20 +100,19 @@ fn to_log_again(orphan: Record) -> Box<RequestBody> {
 
 /// Applies the changes as the record `last`, and adds the changes to the index of expiry times.
 fn apply_with_index(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     changes: &mut Vec<ObjectChange>,
     last: LastWrite,
 ) -> Result<Written, StoreError> {
     let mut written = Written::default();
     for change in changes.iter().filter(|change| change.is_write()) {
-        let current = local.newest(context, &change.key)?;
+        let current = step.newest(&change.key)?;
         let after = change
             .apply(current.clone(), last.pair, last.request)
             .expect("the change was checked against this object");
         written.push(change.key.clone(), current, after);
     }
-    for update in ttl::index_updates(changes, last, |key| local.newest(context, key))? {
+    for update in ttl::index_updates(changes, last, |key| step.newest(key))? {
         written.push(update.change.key.clone(), update.before, update.after);
         changes.push(update.change);
     }
@@ -123,27 +120,27 @@ fn apply_with_index(
 }
 
 pub fn log_conflict(
-    local: &mut LocalReplica,
-    context: &Context<'_>,
+    step: &mut Step<'_>,
     log: &mut Log,
     conflict: Conflict,
     replaced: Option<DedupEntry>,
-    out: &mut Vec<Effect>,
 ) -> Result<(ReconciliationKind, LogPosition), StoreError> {
     let (key, kind) = (
         conflict.key(),
         ReconciliationKind::Conflict(conflict.reason),
     );
-    let before = local.newest(context, &key)?;
+    let before = step.newest(&key)?;
     let body = with_fate(
-        context,
+        step.context,
         ConflictBody::new(conflict, replaced, before.as_ref()),
     );
     let change = body.change.as_ref().expect("a conflict writes its object");
     let after = change
-        .apply(before.clone(), log.next_position(local), body.id)
+        .apply(before.clone(), log.next_position(step.local), body.id)
         .expect("the change was built for this object");
-    let record = local.build_record(context, log.epoch(), Body::Conflict(Box::new(body)));
+    let record = step
+        .local
+        .build_record(step.context, log.epoch(), Body::Conflict(Box::new(body)));
     if let Some(existing) = &before
         && record.encode().bytes.len() > RECORD_BYTES_MAX
     {
@@ -152,6 +149,6 @@ pub fn log_conflict(
     let position = record.position;
     let mut written = Written::default();
     written.push(key, before, after);
-    log.append(local, context, record, written, out);
+    log.append(step, record, written);
     Ok((kind, position))
 }

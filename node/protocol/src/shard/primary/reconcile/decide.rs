@@ -16,10 +16,10 @@ use crate::record::conflict::{
 use crate::record::{Body, Record, RequestBody, RequestRecord};
 use crate::shard::branch;
 use crate::shard::effect::Context;
-use crate::shard::local::LocalReplica;
 use crate::shard::primary::dedup_expiry::may_have_run;
 use crate::shard::primary::later_writes::{Mark, Marks, Unknown};
 use crate::shard::primary::log::Log;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::transaction::{unevaluated, writing_intent};
 use bytes::Bytes;
@@ -62,8 +62,7 @@ impl From<StoreError> for Misfit {
 
 /// The state against which one orphan is checked.
 pub struct OrphanCheck<'a> {
-    pub local: &'a LocalReplica,
-    pub context: &'a Context<'a>,
+    pub step: &'a Step<'a>,
     pub log: &'a Log,
     pub equivalents: &'a EquivalentRecords,
     pub policy: ConflictPolicy,
@@ -112,7 +111,7 @@ impl OrphanCheck<'_> {
             })
         };
         let prior = prior.map(|body| &body.conflict);
-        let dedup = self.local.dedup(self.context, body.id)?;
+        let dedup = self.step.dedup(body.id)?;
         if let Some((_, entry)) = dedup {
             // The same write may return from the position at which it ran, and from one at which it was logged again.
             let mut positions = body.earlier.iter().chain([&position]);
@@ -138,8 +137,7 @@ impl OrphanCheck<'_> {
             }
             return decision(conflict, Some(entry));
         }
-        let may_have_run =
-            may_have_run(self.local, self.context, body.id.client, self.diverged_at)?;
+        let may_have_run = may_have_run(self.step, body.id.client, self.diverged_at)?;
         if let Some(conflict) = prior {
             // A salvaged conflict keeps the reason that warns of its missing record. It only sets values, so applying
             // it twice is harmless.
@@ -168,7 +166,7 @@ impl OrphanCheck<'_> {
 
     /// Compares the orphan's recorded changes with everything that was acknowledged since the cut, under every policy.
     fn judge(&self, body: &RequestBody) -> Result<Decision, Misfit> {
-        if is_tied_to_position(self.context, body) {
+        if is_tied_to_position(self.step.context, body) {
             return Err(Unknown.into());
         }
         let may_merge = self.policy == ConflictPolicy::Merge && merge::is_candidate(body);
@@ -193,7 +191,8 @@ impl OrphanCheck<'_> {
                 for mark in merge::MARKS {
                     marks.check_complete(mark, self.diverged_at)?;
                 }
-                let merged = merge::merge(body, self.log.next_position(self.local), marks, self)?;
+                let merged =
+                    merge::merge(body, self.log.next_position(self.step.local), marks, self)?;
                 Ok(Decision::Merge(Box::new(merged.ok_or(CHANGED)?)))
             }
         }
@@ -220,7 +219,7 @@ impl OrphanCheck<'_> {
                 return Err(CHANGED);
             }
         }
-        let time = self.context.lease.cluster_time(self.context.now);
+        let time = self.step.lease.cluster_time(self.step.now);
         let is_over = time
             .zip(change.expiry().1)
             .is_some_and(|(time, at_ms)| time.has_reached(at_ms));
@@ -260,7 +259,7 @@ impl OrphanCheck<'_> {
     fn rebase_if_unchanged(&self, body: &RequestBody) -> Result<Vec<ObjectChange>, Misfit> {
         let mut changes = Vec::with_capacity(body.changes.len());
         for change in &body.changes {
-            let current = self.local.newest(self.context, &change.key)?;
+            let current = self.step.newest(&change.key)?;
             let last_write = current.as_ref().map(|object| object.last);
             let unchanged = match is_conflict_key(&change.key) {
                 true => check_same_conflict(change.before, last_write),
@@ -277,7 +276,7 @@ impl OrphanCheck<'_> {
             // A record from another replica may be well-formed and still describe an impossible change.
             if rebased.is_write()
                 && rebased
-                    .apply(current, self.log.next_position(self.local), body.id)
+                    .apply(current, self.log.next_position(self.step.local), body.id)
                     .is_err()
             {
                 return Err(Unknown.into());
@@ -360,7 +359,7 @@ impl OrphanCheck<'_> {
     }
 
     fn record_at(&self, position: LogPosition) -> Result<Option<Record>, StoreError> {
-        self.log.record_at(self.local, self.context, position)
+        self.log.record_at(self.step, position)
     }
 
     /// Decides one shard's part of a transaction across shards. Only the operator can tell whether it should be applied.
@@ -372,13 +371,13 @@ impl OrphanCheck<'_> {
     ) -> Result<Decision, StoreError> {
         let intent = part.finished_intent();
         let is_decided_here = |at: LogPosition| {
-            at <= self.diverged_at && self.local.predates_forced_promotion(at.epoch)
+            at <= self.diverged_at && self.step.local.predates_forced_promotion(at.epoch)
         };
         if intent.is_some_and(is_decided_here) {
             return Ok(Decision::Present(LogPosition::ZERO));
         }
         let position = intent.unwrap_or(record.position);
-        let entry = self.local.dedup(self.context, part.id)?.map(|it| it.1);
+        let entry = self.step.dedup(part.id)?.map(|it| it.1);
         // Another attempt may have applied the part since.
         let is_applied = |it: &DedupEntry| {
             it.is_of_part() && it.fingerprint == part.fingerprint && it.position > self.diverged_at
@@ -418,7 +417,7 @@ impl OrphanCheck<'_> {
         };
         let mut last_writes = Vec::with_capacity(cut_off.body.changes.len());
         for change in &cut_off.body.changes {
-            let current = self.local.newest(self.context, &change.key)?;
+            let current = self.step.newest(&change.key)?;
             last_writes.push(current.map(|object| object.last));
         }
         Ok(Conflict::new(reason, cut_off, last_writes))
@@ -427,7 +426,7 @@ impl OrphanCheck<'_> {
 
 impl History for OrphanCheck<'_> {
     fn object(&self, key: &Bytes) -> Result<Option<Object>, StoreError> {
-        self.local.newest(self.context, key)
+        self.step.newest(key)
     }
 
     fn is_shared(&self, here: LogPosition) -> bool {
@@ -452,7 +451,7 @@ impl History for OrphanCheck<'_> {
     }
 
     fn may_have_reached(&self, at_ms: u64) -> bool {
-        let time = self.context.lease.cluster_time(self.context.now);
+        let time = self.step.lease.cluster_time(self.step.now);
         time.is_none_or(|time| time.latest_ms >= at_ms)
     }
 }

@@ -14,24 +14,19 @@ use crate::outcome::Outcome;
 use crate::record::conflict::{Conflict, ConflictBody, conflict_key, is_conflict_key, is_reserved};
 use crate::record::{Body, RequestBody};
 use crate::request::{Op, Request};
-use crate::shard::effect::Context;
-use crate::shard::local::LocalReplica;
 use crate::shard::primary::object_expiry::deletion_time;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use std::collections::BTreeMap;
 use understudy_proto::failure::{Failure, Reason};
 
 /// Returns the open conflict that the operations resolve.
-fn resolved_by(
-    local: &LocalReplica,
-    context: &Context<'_>,
-    ops: &[Op],
-) -> Result<Option<Conflict>, StoreError> {
+fn resolved_by(step: &Step<'_>, ops: &[Op]) -> Result<Option<Conflict>, StoreError> {
     let Some(key) = ops.last().map(Op::key).filter(|key| is_conflict_key(key)) else {
         return Ok(None);
     };
-    Ok(local
-        .newest(context, key)?
+    Ok(step
+        .newest(key)?
         .and_then(|it| Conflict::of_object(&it).ok()))
 }
 
@@ -59,11 +54,10 @@ fn as_sent(op: &Op) -> Op {
 
 /// Gives a request that takes a conflict the recorded expiry times, or refuses it. Other requests stay as they are.
 pub fn prepare_take(
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &Step<'_>,
     request: &mut Request,
 ) -> Result<Result<(), Failure>, StoreError> {
-    let Some(conflict) = resolved_by(local, context, &request.ops)? else {
+    let Some(conflict) = resolved_by(step, &request.ops)? else {
         return Ok(Ok(()));
     };
     let orphan = conflict.request();
@@ -79,7 +73,7 @@ pub fn prepare_take(
             Failure::no(Reason::NotAllowed, message).with("take", "refused")
         ))
     };
-    if is_tied_to_position(context, orphan) {
+    if is_tied_to_position(step.context, orphan) {
         return refuse(
             "a large deletion or a compaction of the etcd API cannot run at a later revision",
         );
@@ -89,7 +83,7 @@ pub fn prepare_take(
         .iter()
         .filter(|it| it.is_write() && it.visible_components().is_empty())
     {
-        if change.expiry().0 != change.expiry().1 && local.newest(context, &change.key)?.is_none() {
+        if change.expiry().0 != change.expiry().1 && step.newest(&change.key)?.is_none() {
             return refuse(
                 "nothing was written, because the cut-off write changes the expiry time of an object that is gone",
             );
@@ -101,12 +95,12 @@ pub fn prepare_take(
         .filter(|it| it.is_write())
         .filter_map(|it| Some((&it.key, it.expiry().1?)));
     let times: BTreeMap<_, _> = times.collect();
-    let now = deletion_time(local, context);
+    let now = deletion_time(step.local, step.context);
     let has_passed = |at_ms: u64| now.is_some_and(|now| now.has_reached(at_ms));
     let expired = "nothing was written, because an object of the cut-off write has expired";
     let removal = request.ops.pop();
     for (key, at_ms) in &times {
-        let current = local.newest(context, key)?;
+        let current = step.newest(key)?;
         // As in a merge, only an older component shows that the object was renewed, and not created again.
         let is_renewed = current
             .iter()
@@ -144,27 +138,21 @@ pub fn prepare_take(
 }
 
 /// Returns the record that must follow `body`, if that resolves a conflict. Call this before `body` is logged.
-pub fn fate_record(
-    local: &LocalReplica,
-    context: &Context<'_>,
-    body: &RequestBody,
-) -> Result<Option<Body>, StoreError> {
-    let Some(conflict) = resolved_by(local, context, &body.ops)? else {
+pub fn fate_record(step: &Step<'_>, body: &RequestBody) -> Result<Option<Body>, StoreError> {
+    let Some(conflict) = resolved_by(step, &body.ops)? else {
         return Ok(None);
     };
     let (orphan, position) = (conflict.request(), conflict.orphan.position);
     let is_resolved =
-        matches!(body.outcome, Outcome::Applied(_)) && context.stored.may_use(Feature::Fates);
+        matches!(body.outcome, Outcome::Applied(_)) && step.stored.may_use(Feature::Fates);
     // The entry may have expired, and an idempotency key may have been used again since.
-    let entry = local.dedup(context, orphan.id)?.map(|(_, entry)| entry);
+    let entry = step.dedup(orphan.id)?.map(|(_, entry)| entry);
     let Some(entry) = entry.filter(|it| is_resolved && it.conflicts.contains(&position)) else {
         return Ok(None);
     };
     let mut is_last = true;
     for other in entry.conflicts.iter().filter(|it| **it != position) {
-        is_last &= local
-            .newest(context, &conflict_key(orphan.id, *other))?
-            .is_none();
+        is_last &= step.newest(&conflict_key(orphan.id, *other))?.is_none();
     }
     let is_value = |op: &&Op| !matches!(op, Op::Expire { .. });
     let is_kept = writes(&body.ops).next().is_none();

@@ -2,11 +2,11 @@
 
 use super::{OUTBOX_MAX, Owner};
 use crate::request::Op;
-use crate::shard::effect::Context;
 use crate::shard::local::LocalReplica;
 use crate::shard::primary::locks::{Access, Ticket, Wanted, has_room_to_add};
 use crate::shard::primary::object_expiry::{deletion_time, is_due};
 use crate::shard::primary::{Primary, pending_bytes};
+use crate::shard::step::Step;
 use crate::time::{Duration, Instant};
 use bytes::Bytes;
 use understudy_proto::failure::{Failure, Reason};
@@ -87,20 +87,19 @@ impl Primary {
     /// counters on which the order of additions may matter. An unreadable object is not shared either.
     pub(super) fn unsharable_keys(
         &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         wanted: &Wanted,
         ops: &[Op],
     ) -> Vec<Bytes> {
         let may_expire = self.log.upcoming().earliest_ms();
-        let time =
-            may_expire.and_then(|at| deletion_time(local, context).filter(|it| it.has_reached(at)));
+        let time = may_expire
+            .and_then(|at| deletion_time(step.local, step.context).filter(|it| it.has_reached(at)));
         let is_unsharable = |(key, access): &&(Bytes, Access)| {
             let time = time.filter(|_| *access == Access::Add || self.log.locks().is_held(key));
             if *access == Access::Exclusive || (*access == Access::Shared && time.is_none()) {
                 return false;
             }
-            let Ok(object) = local.newest(context, key) else {
+            let Ok(object) = step.newest(key) else {
                 return true;
             };
             let object = object.as_ref();
@@ -116,12 +115,7 @@ impl Primary {
     }
 
     /// Makes a waiting request want its unsharable keys exclusively. Returns whether it had any.
-    pub(super) fn upgrade_locks(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        ticket: Ticket,
-    ) -> bool {
+    pub(super) fn upgrade_locks(&mut self, step: &Step<'_>, ticket: Ticket) -> bool {
         let state = &self.transactions;
         let ops = match &state.owners[&ticket] {
             Owner::Write(write) => &write.request.ops[..],
@@ -129,7 +123,7 @@ impl Primary {
             Owner::Part(attempt) => &state.parts.get(*attempt).request.ops,
             Owner::Read(_) | Owner::Orphan => &[],
         };
-        let keys = self.unsharable_keys(local, context, self.log.locks().wanted(ticket), ops);
+        let keys = self.unsharable_keys(step, self.log.locks().wanted(ticket), ops);
         for key in &keys {
             self.log.locks_mut().upgrade(ticket, key);
         }

@@ -11,9 +11,9 @@
 
 use super::{Outgoing, SWEEP_EVERY};
 use crate::features::Feature;
-use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
+use crate::shard::step::Step;
 use crate::time::{Duration, Instant};
 use crate::transaction::{AttemptId, Kind, Route, TransactionMessage};
 use std::collections::{BTreeMap, BTreeSet};
@@ -101,16 +101,11 @@ impl Primary {
     }
 
     /// Probes the overdue shards, and those that are reached through a relay. This shard is silent while it cannot log.
-    pub(super) fn sweep_contacts(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) {
-        let (may_log, epoch) = (self.may_log(local, context), self.epoch());
-        let has_lease = self.may_respond(local, context);
+    pub(super) fn sweep_contacts(&mut self, step: &mut Step<'_>) {
+        let (may_log, epoch) = (self.may_log(step), self.epoch());
+        let has_lease = self.may_respond(step);
         let state = &mut self.transactions;
-        let Some(own) = state.layout.map(|it| it.index(local.shard())) else {
+        let Some(own) = state.layout.map(|it| it.index(step.shard())) else {
             return;
         };
         let mut overdue = BTreeSet::from_iter(state.attempts.overdue_shards());
@@ -121,21 +116,21 @@ impl Primary {
             let contact = state.contacts.0.entry(*shard).or_default();
             contact.silence = match *shard == own && may_log {
                 true => Duration::ZERO,
-                false => contact.silence + SWEEP_EVERY.min(local.interval()),
+                false => contact.silence + SWEEP_EVERY.min(step.interval()),
             };
         }
         let mut probes = Vec::new();
         for (&shard, contact) in &mut state.contacts.0 {
             let is_needed =
                 overdue.contains(&shard) || (contact.route != Route::Direct && contact.is_in_use);
-            if shard == own || !has_lease || !is_needed || context.now < contact.next_probe {
+            if shard == own || !has_lease || !is_needed || step.now < contact.next_probe {
                 continue;
             }
-            contact.next_probe = context.now + local.interval().scale(PROBE_EVERY, 1);
+            contact.next_probe = step.now + step.interval().scale(PROBE_EVERY, 1);
             contact.is_in_use = false;
             probes.push((shard, Route::Direct));
-            if contact.silence >= local.interval().scale(TRY_RELAYS_AFTER, 1)
-                && context.stored.may_use(Feature::Ledgers)
+            if contact.silence >= step.interval().scale(TRY_RELAYS_AFTER, 1)
+                && step.stored.may_use(Feature::Ledgers)
             {
                 contact.probes += 1;
                 probes.push((shard, Route::ViaAny(contact.probes + own as usize)));
@@ -150,7 +145,7 @@ impl Primary {
             let probe = Kind::Release {
                 receipt: LogPosition::ZERO,
             };
-            state.send_on(route, local, context, (shard, attempt), probe, out);
+            state.send_on(step, route, (shard, attempt), probe);
         }
     }
 }

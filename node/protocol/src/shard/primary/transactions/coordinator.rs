@@ -7,12 +7,13 @@ use super::attempt::{Attempt, Callers, Phase, Progress, Setbacks};
 use super::retry::Retry;
 use crate::evaluate::evaluate;
 use crate::request::{Op, Request, internal_request};
-use crate::shard::effect::{Context, Effect, Read, Write};
+use crate::shard::effect::{Read, Write};
 use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
 use crate::shard::primary::locks::{Ticket, Wanted};
 use crate::shard::primary::object_expiry::{delete_due, set_expiry_times};
 use crate::shard::primary::write::{explain_failed_bound, refuse};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::transaction::{Certainty, Kind, Plan, check_size};
 use understudy_proto::LogPosition;
@@ -23,13 +24,7 @@ const PATIENCE_DOUBLINGS_MAX: u32 = 10;
 
 impl Primary {
     /// Starts a transaction. A retry waits for the attempt that is running.
-    pub(super) fn coordinate_write(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        mut write: Write,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(super) fn coordinate_write(&mut self, step: &mut Step<'_>, mut write: Write) {
         let running = self.transactions.attempts.number_of(&write.request);
         let wait = running.map(
             |number| match self.transactions.attempts.get(number).phase() {
@@ -37,8 +32,8 @@ impl Primary {
                 _ => Wait::ContendedKey,
             },
         );
-        if wait.is_some_and(|wait| !self.has_room_to_wait(local, wait)) {
-            return refuse(write.caller, too_many_waiting(), out);
+        if wait.is_some_and(|wait| !self.has_room_to_wait(step.local, wait)) {
+            return refuse(write.caller, too_many_waiting(), step.out);
         }
         let attempts = &mut self.transactions.attempts;
         if let Some(mut attempt) = running.and_then(|number| attempts.take(number)) {
@@ -47,64 +42,51 @@ impl Primary {
             }
             return attempts.put(attempt);
         }
-        let plan = set_expiry_times(context, &mut write.request)
-            .and_then(|()| self.plan(local, context, &write.request));
+        let plan = set_expiry_times(step.context, &mut write.request)
+            .and_then(|()| self.plan(step, &write.request));
         match plan {
-            Ok(plan) => self.begin_attempt(local, context, plan, Callers::Writes(vec![write]), out),
-            Err(failure) => refuse(write.caller, failure, out),
+            Ok(plan) => self.begin_attempt(step, plan, Callers::Writes(vec![write])),
+            Err(failure) => refuse(write.caller, failure, step.out),
         }
     }
 
     /// Starts a read of keys in several shards. It runs like a transaction that only reads, and is not logged.
-    pub(super) fn coordinate_read(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        read: Read,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(super) fn coordinate_read(&mut self, step: &mut Step<'_>, read: Read) {
         let gets = read.keys.iter().map(|key| Op::Get { key: key.clone() });
         let request = internal_request(LogPosition::ZERO, gets.collect());
-        match self.plan(local, context, &request) {
-            Ok(plan) => self.begin_attempt(local, context, plan, Callers::Read(read), out),
-            Err(failure) => Callers::Read(read).refuse(&failure, out),
+        match self.plan(step, &request) {
+            Ok(plan) => self.begin_attempt(step, plan, Callers::Read(read)),
+            Err(failure) => Callers::Read(read).refuse(&failure, step.out),
         }
     }
 
-    fn plan(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        request: &Request,
-    ) -> Result<(u32, Plan), Failure> {
-        let layout = self.transactions.learn_layout(local, context);
+    fn plan(&mut self, step: &Step<'_>, request: &Request) -> Result<(u32, Plan), Failure> {
+        let layout = self.transactions.learn_layout(step);
         let why = "this shard has not reached the mode in_sync, which a transaction across shards needs; retry";
-        let layout = layout.filter(|_| local.is_in_sync());
+        let layout = layout.filter(|_| step.local.is_in_sync());
         let layout = layout.ok_or_else(|| Failure::no(Reason::Starting, why))?;
         check_size(&request.ops, &request.preconditions, layout.shards)?;
-        let own = layout.index(local.shard());
+        let own = layout.index(step.shard());
         Ok((own, Plan::new(request, layout.shards, own)))
     }
 
     /// Begins a transaction's first attempt, unless this shard is overloaded.
     fn begin_attempt(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         (coordinator, plan): (u32, Plan),
         callers: Callers,
-        out: &mut Vec<Effect>,
     ) {
-        local.raise_clock(context, 0);
+        step.local.raise_clock(step.context, 0);
         let own = (coordinator, self.epoch());
         let attempt = self
             .transactions
             .attempts
             .create(own, plan, callers, Setbacks::default());
         let wanted = Wanted::of(attempt.own_part());
-        match self.may_queue(local, context.now, &wanted, Some(attempt.deadline())) {
-            true => self.start_or_pause(local, context, attempt, &wanted, out),
-            false => self.fail(local, context, attempt, &too_many_waiting(), out),
+        match self.may_queue(step.local, step.now, &wanted, Some(attempt.deadline())) {
+            true => self.start_or_pause(step, attempt, &wanted),
+            false => self.fail(step, attempt, &too_many_waiting()),
         }
     }
 
@@ -123,16 +105,9 @@ impl Primary {
         silent.or(is_stuck.then_some(attempt.id.coordinator))
     }
 
-    fn start_or_pause(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        mut attempt: Box<Attempt>,
-        wanted: &Wanted,
-        out: &mut Vec<Effect>,
-    ) {
-        if let Some(blocking_shard) = self.blocking_shard(local, &attempt, wanted) {
-            return self.pause(local, context, attempt, (blocking_shard, 1), out);
+    fn start_or_pause(&mut self, step: &mut Step<'_>, mut attempt: Box<Attempt>, wanted: &Wanted) {
+        if let Some(blocking_shard) = self.blocking_shard(step.local, &attempt, wanted) {
+            return self.pause(step, attempt, (blocking_shard, 1));
         }
         attempt.is_ordered = attempt.setbacks.met_lock
             || attempt.plan.parts.len() <= 2
@@ -146,24 +121,22 @@ impl Primary {
                 .position(|it| it.index != attempt.id.coordinator && busy.has_key_of(&it.request));
         }
         attempt.enter(Phase::Locking);
-        self.ask_next(local, context, &mut attempt, out);
+        self.ask_next(step, &mut attempt);
         self.transactions.attempts.put(attempt);
     }
 
     /// Lets the attempt wait for this many heartbeat intervals, unless too many requests wait.
     fn pause(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         mut attempt: Box<Attempt>,
         (blocking_shard, intervals): (u32, u64),
-        out: &mut Vec<Effect>,
     ) {
-        if !self.has_room_to_wait(local, Wait::FailedShard) {
+        if !self.has_room_to_wait(step.local, Wait::FailedShard) {
             let failure = too_many_waiting().with("blocking_shard", blocking_shard.to_string());
-            return self.fail(local, context, attempt, &failure, out);
+            return self.fail(step, attempt, &failure);
         }
-        let until = context.now + local.interval().scale(intervals, 1);
+        let until = step.now + step.interval().scale(intervals, 1);
         attempt.enter(Phase::Paused {
             until,
             blocking_shard,
@@ -175,13 +148,11 @@ impl Primary {
     /// has asked for a later retry.
     pub(super) fn restart(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         mut old: Box<Attempt>,
         postponed_by: Option<u32>,
-        out: &mut Vec<Effect>,
     ) {
-        self.abandon(local, context, &mut old, out);
+        self.abandon(step, &mut old);
         old.setbacks.met_lock = true;
         let (attempts, own) = (
             &mut self.transactions.attempts,
@@ -190,33 +161,20 @@ impl Primary {
         let mut attempt = attempts.create(own, old.plan, old.callers, old.setbacks);
         let Some(blocking_shard) = postponed_by else {
             let wanted = Wanted::of(attempt.own_part());
-            return self.start_or_pause(local, context, attempt, &wanted, out);
+            return self.start_or_pause(step, attempt, &wanted);
         };
         let intervals = 1 << attempt.setbacks.refusals.min(PAUSE_DOUBLINGS_MAX);
         attempt.setbacks.refusals += 1;
-        self.pause(local, context, attempt, (blocking_shard, intervals), out);
+        self.pause(step, attempt, (blocking_shard, intervals));
     }
 
-    fn fail(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        mut attempt: Box<Attempt>,
-        failure: &Failure,
-        out: &mut Vec<Effect>,
-    ) {
-        self.abandon(local, context, &mut attempt, out);
-        attempt.callers.refuse(failure, out);
+    fn fail(&mut self, step: &mut Step<'_>, mut attempt: Box<Attempt>, failure: &Failure) {
+        self.abandon(step, &mut attempt);
+        attempt.callers.refuse(failure, step.out);
     }
 
     /// Asks for the locks that the attempt may ask for now.
-    fn ask_next(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        attempt: &mut Attempt,
-        out: &mut Vec<Effect>,
-    ) {
+    fn ask_next(&mut self, step: &mut Step<'_>, attempt: &mut Attempt) {
         let mut has_sent = false;
         while let Some(at) = attempt.next_to_ask() {
             attempt.advance(at, Progress::Asked);
@@ -225,31 +183,27 @@ impl Primary {
                 let owner = Owner::Attempt(attempt.id.number);
                 attempt.ticket = Some(self.enqueue(owner, Wanted::of(&part.request), 0));
             } else {
-                let (to, prepare) = ((part.index, attempt.id), attempt.prepare(context, at));
-                self.transactions.send(local, context, to, prepare, out);
+                let (to, prepare) = ((part.index, attempt.id), attempt.prepare(step.context, at));
+                self.transactions.send(step, to, prepare);
                 has_sent = true;
             }
         }
         if has_sent {
             let bytes = attempt.asked_bytes();
-            attempt.retry = Retry::after_sending(context.now, local.interval(), bytes);
+            attempt.retry = Retry::after_sending(step.now, step.interval(), bytes);
         }
     }
 
     pub(super) fn grant_own_part(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         ticket: Ticket,
         number: u64,
-        out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
         let attempt = self.transactions.attempts.get(number);
         let own = attempt.own_part();
-        let may_go_on = match self.is_writable(local, context) {
-            true => {
-                self.has_room(local) && delete_due(local, context, &mut self.log, own.keys(), out)?
-            }
+        let may_go_on = match self.is_writable(step) {
+            true => self.has_room(step.local) && delete_due(step, &mut self.log, own.keys())?,
             false => attempt.reads_only,
         };
         if !may_go_on {
@@ -257,13 +211,13 @@ impl Primary {
         }
         let attempt = self.transactions.attempts.take(number);
         let mut attempt = attempt.expect("a ticket's owner exists");
-        if self.is_turn_wasted(context.now, ticket, attempt.deadline()) {
-            self.fail(local, context, attempt, &too_many_waiting(), out);
+        if self.is_turn_wasted(step.now, ticket, attempt.deadline()) {
+            self.fail(step, attempt, &too_many_waiting());
             return Ok(true);
         }
         self.log.locks_mut().hold(ticket);
         attempt.advance(attempt.own, Progress::Locked(LogPosition::ZERO));
-        let result = self.on_locked(local, context, &mut attempt, out);
+        let result = self.on_locked(step, &mut attempt);
         self.transactions.attempts.put(attempt);
         result.map(|()| true)
     }
@@ -271,13 +225,11 @@ impl Primary {
     /// Continues after one more part was locked.
     pub(super) fn on_locked(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         attempt: &mut Attempt,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         if !attempt.is_locked() {
-            self.ask_next(local, context, attempt, out);
+            self.ask_next(step, attempt);
             return Ok(());
         }
         if !attempt.reads_only {
@@ -285,16 +237,16 @@ impl Primary {
             return Ok(());
         }
         let own = attempt.own_part();
-        let mut read = evaluate(own, local.position(), |key| local.newest(context, key))?;
-        explain_failed_bound(local, context, &own.preconditions, &mut read.outcome)?;
+        let mut read = evaluate(own, step.local.position(), |key| step.newest(key))?;
+        explain_failed_bound(step, &own.preconditions, &mut read.outcome)?;
         attempt.set_outcome(attempt.own, read.outcome);
         attempt.enter(Phase::Releasing);
         attempt.advance(attempt.own, Progress::Released);
         if let Some(ticket) = attempt.ticket.take() {
-            self.release(local, ticket);
+            self.release(step.local, ticket);
         }
-        self.send_releases(local, attempt);
-        attempt.retry = Retry::after_sending(context.now, local.interval(), 0);
+        self.send_releases(step.local, attempt);
+        attempt.retry = Retry::after_sending(step.now, step.interval(), 0);
         Ok(())
     }
 
@@ -317,36 +269,25 @@ impl Primary {
     }
 
     /// Ends an attempt without a record. No other primary can decide it, so the participants may unlock at once.
-    pub(super) fn abandon(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        attempt: &mut Attempt,
-        out: &mut Vec<Effect>,
-    ) {
-        self.close(local, attempt);
+    pub(super) fn abandon(&mut self, step: &mut Step<'_>, attempt: &mut Attempt) {
+        self.close(step.local, attempt);
         for (_, to, progress) in attempt.participants() {
             if matches!(progress, Progress::Asked | Progress::Locked(_)) {
                 let abort = Kind::Abort(Certainty::Known);
-                self.transactions.send(local, context, to, abort, out);
+                self.transactions.send(step, to, abort);
             }
         }
     }
 
     /// Ends the attempts whose callers have given up, and continues the others.
-    pub(super) fn sweep_attempts(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) {
-        let now = context.now;
+    pub(super) fn sweep_attempts(&mut self, step: &mut Step<'_>) {
+        let now = step.now;
         for number in self.transactions.attempts.numbers() {
             let attempt = self.transactions.attempts.take(number);
             let mut attempt = attempt.expect("no other attempt ends meanwhile");
             let awaited = attempt.awaited_shard();
             if now >= attempt.deadline() {
-                self.fail(local, context, attempt, &timed_out(awaited), out);
+                self.fail(step, attempt, &timed_out(awaited));
                 continue;
             }
             if let Callers::Writes(writes) = &mut attempt.callers {
@@ -356,64 +297,52 @@ impl Primary {
                     refuse(
                         write.caller,
                         Failure::unknown(Reason::DeadlinePassed, why),
-                        out,
+                        step.out,
                     );
                 }
             }
-            self.continue_attempt(local, context, attempt, out);
+            self.continue_attempt(step, attempt);
         }
     }
 
     /// Ends a pause, releases the locks of an attempt that waits for a failed shard, or repeats unanswered messages.
-    fn continue_attempt(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        mut attempt: Box<Attempt>,
-        out: &mut Vec<Effect>,
-    ) {
+    fn continue_attempt(&mut self, step: &mut Step<'_>, mut attempt: Box<Attempt>) {
         let (contacts, locks) = (&self.transactions.contacts, self.log.locks());
         let patience = 1 << attempt.setbacks.silences.min(PATIENCE_DOUBLINGS_MAX);
         let meets_silence = attempt
             .needed_shards()
-            .any(|it| contacts.is_silent(local, it, patience));
+            .any(|it| contacts.is_silent(step.local, it, patience));
         let must_not_wait = |it| locks.is_parked(it) || (!attempt.is_ordered && locks.waits(it));
         match attempt.phase() {
-            Phase::Paused { until, .. } if context.now < until => {}
+            Phase::Paused { until, .. } if step.now < until => {}
             Phase::Paused { .. } => {
                 let wanted = Wanted::of(attempt.own_part());
-                return self.start_or_pause(local, context, attempt, &wanted, out);
+                return self.start_or_pause(step, attempt, &wanted);
             }
             Phase::Locking | Phase::Complete
                 if meets_silence || attempt.ticket.is_some_and(must_not_wait) =>
             {
                 attempt.setbacks.silences += u32::from(meets_silence);
-                return self.restart(local, context, attempt, None, out);
+                return self.restart(step, attempt, None);
             }
             Phase::Locking | Phase::Releasing | Phase::Complete => {
                 let bytes = attempt.asked_bytes();
-                if attempt.retry.take_due(context.now, local.interval(), bytes) {
-                    self.repeat(local, context, &attempt, out);
+                if attempt.retry.take_due(step.now, step.interval(), bytes) {
+                    self.repeat(step, &attempt);
                 }
             }
         }
         self.transactions.attempts.put(attempt);
     }
 
-    fn repeat(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        attempt: &Attempt,
-        out: &mut Vec<Effect>,
-    ) {
+    fn repeat(&mut self, step: &mut Step<'_>, attempt: &Attempt) {
         if attempt.phase() == Phase::Releasing {
-            return self.send_releases(local, attempt);
+            return self.send_releases(step.local, attempt);
         }
         for (at, to, progress) in attempt.participants() {
             if progress == Progress::Asked {
-                let prepare = attempt.prepare(context, at);
-                self.transactions.send(local, context, to, prepare, out);
+                let prepare = attempt.prepare(step.context, at);
+                self.transactions.send(step, to, prepare);
             }
         }
     }

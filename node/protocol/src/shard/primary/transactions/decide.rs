@@ -5,12 +5,13 @@ use crate::evaluate::{Written, perform};
 use crate::outcome::Outcome;
 use crate::record::Body;
 use crate::request::Op;
-use crate::shard::effect::{Context, Effect, Write};
+use crate::shard::effect::Write;
 use crate::shard::local::disk_space::reject_if_no_space;
-use crate::shard::local::{LocalReplica, storage_failure};
+use crate::shard::local::storage_failure;
 use crate::shard::primary::Primary;
 use crate::shard::primary::responses::{LoggedResponse, ReplyTo};
 use crate::shard::primary::write::{explain_failed_bound, new_response, refuse};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::transaction::{
     AttemptId, Certainty, Decision, Kind, RecordRole, is_transaction_key, writes,
@@ -21,12 +22,7 @@ use understudy_proto::failure::Failure;
 
 impl Primary {
     /// Logs the outcome of the oldest attempt that has all its votes, unless the request must not run any more.
-    pub(super) fn decide_next(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    pub(super) fn decide_next(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
         let Some(mut attempt) = self.transactions.attempts.take_complete() else {
             return Ok(());
         };
@@ -41,17 +37,17 @@ impl Primary {
         let mut writes = std::mem::take(writes);
         writes.sort_by_key(|write| write.deadline);
         let write = writes.pop().expect("an attempt has a caller");
-        let is_logged = self.decide(local, context, &mut attempt, &write, out);
+        let is_logged = self.decide(step, &mut attempt, &write);
         match is_logged {
-            Ok(true) => self.close(local, &mut attempt),
-            Ok(false) | Err(_) => self.abandon(local, context, &mut attempt, out),
+            Ok(true) => self.close(step.local, &mut attempt),
+            Ok(false) | Err(_) => self.abandon(step, &mut attempt),
         }
         // The other callers get the stored outcome like any retry, or start another attempt.
         let mut result = is_logged.map(drop);
         for write in writes {
             match &result {
-                Ok(()) => result = self.submit_write(local, context, write, out),
-                Err(error) => refuse(write.caller, storage_failure(error), out),
+                Ok(()) => result = self.submit_write(step, write),
+                Err(error) => refuse(write.caller, storage_failure(error), step.out),
             }
         }
         result
@@ -60,16 +56,14 @@ impl Primary {
     /// Responds to the write, or queues its response. Returns whether the attempt's record was logged.
     fn decide(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         attempt: &mut Attempt,
         write: &Write,
-        out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
-        if !self.admit(local, context, write, out)? {
+        if !self.admit(step, write)? {
             return Ok(false);
         }
-        let logged = self.log_outcome(local, context, attempt, out);
+        let logged = self.log_outcome(step, attempt);
         let (failure, result) = match logged {
             Ok(Ok(LoggedResponse {
                 batch,
@@ -77,23 +71,21 @@ impl Primary {
             })) => {
                 self.expiry.on_decided(write.request.id);
                 let reply_to = ReplyTo::for_write(write);
-                self.responses.push(local, reply_to, batch, answer);
+                self.responses.push(step.local, reply_to, batch, answer);
                 return Ok(true);
             }
             Ok(Err(failure)) => (failure, Ok(false)),
             Err(error) => (storage_failure(&error), Err(error)),
         };
-        refuse(write.caller, failure, out);
+        refuse(write.caller, failure, step.out);
         result
     }
 
     /// Logs the decision record, and queues the messages to the participants.
     fn log_outcome(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         attempt: &mut Attempt,
-        out: &mut Vec<Effect>,
     ) -> Result<Result<LoggedResponse, Failure>, StoreError> {
         let mut own = attempt.own_part().clone();
         let slot = self.transactions.slots.lowest_free();
@@ -102,15 +94,15 @@ impl Primary {
             let (key, value) = (slot.key(), decision.encode());
             own.ops.push(Op::Put { key, value });
         }
-        let position = self.log.next_position(local);
+        let position = self.log.next_position(step.local);
         let (mut body, mut written) =
             perform(own, position, |key| match is_transaction_key(key) {
                 true => Ok(None),
-                false => local.newest(context, key),
+                false => step.newest(key),
             })?;
         // A transaction that only reads has evaluated its own part earlier, while it held all locks.
         if !attempt.reads_only {
-            explain_failed_bound(local, context, &body.preconditions, &mut body.outcome)?;
+            explain_failed_bound(step, &body.preconditions, &mut body.outcome)?;
             attempt.set_outcome(attempt.own, body.outcome);
         }
         body.outcome = attempt.outcome();
@@ -122,21 +114,25 @@ impl Primary {
                 .retain(|it| !is_transaction_key(&it.key) && !is_index_key(&it.key));
             body.changes.iter_mut().for_each(|it| it.components.clear());
         }
-        if let Some(failure) = reject_if_no_space(context.stored.disk_space(), &body) {
+        if let Some(failure) = reject_if_no_space(step.stored.disk_space(), &body) {
             return Ok(Err(failure));
         }
         let response = new_response(body.outcome.clone(), position);
-        let record = local.build_own_record(context, position.epoch, Body::Request(Box::new(body)));
-        let batch = self.log.append(local, context, record, written, out);
+        let record = step.local.build_own_record(
+            step.context,
+            position.epoch,
+            Body::Request(Box::new(body)),
+        );
+        let batch = self.log.append(step, record, written);
         for (at, to, progress) in attempt.participants() {
             let applies = decision.is_some() && writes(&attempt.plan.parts[at].request.ops);
             if !applies && progress != Progress::Released {
                 let abort = Kind::Abort(Certainty::Known);
-                self.transactions.send_committed(local, to, abort);
+                self.transactions.send_committed(step.local, to, abort);
             }
         }
         if let Some(decision) = decision {
-            self.on_decided(local, context, slot, decision);
+            self.on_decided(step, slot, decision);
         }
         Ok(Ok(LoggedResponse { batch, response }))
     }

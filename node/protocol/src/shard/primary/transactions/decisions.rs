@@ -4,10 +4,10 @@
 use super::retry::Retry;
 use crate::features::Feature;
 use crate::request::Op;
-use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
 use crate::shard::primary::own_records::log_internal;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::transaction::{AttemptId, Certainty, Commit, Decision, Kind, Slot};
 use std::collections::BTreeMap;
@@ -76,15 +76,14 @@ impl Primary {
     /// Adds a decision that an earlier primary logged at `position`.
     pub(super) fn resume_decision(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         (slot, position): (Slot, LogPosition),
         decision: Decision,
     ) {
-        let needs_fingerprint = local.predates_forced_promotion(decision.attempt.epoch)
-            && context.stored.may_use(Feature::Ledgers);
+        let needs_fingerprint = step.local.predates_forced_promotion(decision.attempt.epoch)
+            && step.stored.may_use(Feature::Ledgers);
         // An unreadable entry must not keep the participants locked.
-        let entry = needs_fingerprint.then(|| local.dedup(context, decision.request).ok()?);
+        let entry = needs_fingerprint.then(|| step.dedup(decision.request).ok()?);
         let entry = entry.flatten().filter(|(_, it)| it.position == position);
         let open = Open {
             slot,
@@ -98,23 +97,17 @@ impl Primary {
     }
 
     /// Adds the decision that was just logged.
-    pub(super) fn on_decided(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        slot: Slot,
-        decision: Decision,
-    ) {
+    pub(super) fn on_decided(&mut self, step: &Step<'_>, slot: Slot, decision: Decision) {
         let state = &mut self.transactions;
         let open = Open {
             slot,
             decision,
-            position: local.position(),
+            position: step.local.position(),
             fingerprint: None,
-            retry: Retry::after_sending(context.now, local.interval(), 0),
+            retry: Retry::after_sending(step.now, step.interval(), 0),
         };
-        for (to, commit) in open.commits(local) {
-            state.send_committed(local, to, commit);
+        for (to, commit) in open.commits(step.local) {
+            state.send_committed(step.local, to, commit);
         }
         state.slots.mark_used(slot);
         state.decisions.open.insert(open.decision.attempt, open);
@@ -139,38 +132,33 @@ impl Primary {
     }
 
     /// Repeats the unanswered commits, and deletes the decisions that are done.
-    pub(super) fn sweep_decisions(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        if !self.may_respond(local, context) {
+    pub(super) fn sweep_decisions(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+        if !self.may_respond(step) {
             return Ok(());
         }
         let mut repeated = Vec::new();
         for open in self.transactions.decisions.open.values_mut() {
-            if local.is_settled(0, open.position)
-                && open.retry.take_due(context.now, local.interval(), 0)
+            if step.local.is_settled(0, open.position)
+                && open.retry.take_due(step.now, step.interval(), 0)
             {
-                repeated.extend(open.commits(local));
+                repeated.extend(open.commits(step.local));
             }
         }
         for (to, commit) in repeated {
-            self.transactions.send(local, context, to, commit, out);
+            self.transactions.send(step, to, commit);
         }
-        while !self.transactions.decisions.done.is_empty() && self.may_log(local, context) {
+        while !self.transactions.decisions.done.is_empty() && self.may_log(step) {
             let state = &mut self.transactions;
             let done = &mut state.decisions.done;
             let from = done.len().saturating_sub(OPS_PER_REQUEST_MAX);
             let ops = done[from..].iter().map(|it| Op::Delete { key: it.key() });
-            if log_internal(local, context, &mut self.log, ops.collect(), out)?.is_err() {
+            if log_internal(step, &mut self.log, ops.collect())?.is_err() {
                 break;
             }
             for slot in done.drain(from..) {
                 state.slots.mark_free(slot);
             }
-            self.replicate(local, context, out)?;
+            self.replicate(step)?;
         }
         Ok(())
     }

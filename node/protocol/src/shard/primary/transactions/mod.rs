@@ -88,6 +88,7 @@ use crate::request::Request;
 use crate::shard::effect::{Context, Effect, Read, Write};
 use crate::shard::local::LocalReplica;
 use crate::shard::message::Message;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::{Duration, Instant};
 use crate::transaction::{
@@ -173,43 +174,34 @@ impl Transactions {
     }
 
     /// Like `layout`, and keeps the result for the messages that follow.
-    fn learn_layout(&mut self, local: &LocalReplica, context: &Context<'_>) -> Option<Layout> {
-        self.layout = self.layout(local, context);
+    fn learn_layout(&mut self, step: &Step<'_>) -> Option<Layout> {
+        self.layout = self.layout(step.local, step.context);
         self.layout
     }
 
     /// Sends a message at once.
-    fn send(
-        &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        to: (u32, AttemptId),
-        kind: Kind,
-        out: &mut Vec<Effect>,
-    ) {
-        self.send_on(self.contacts.route(to.0), local, context, to, kind, out);
+    fn send(&self, step: &mut Step<'_>, to: (u32, AttemptId), kind: Kind) {
+        self.send_on(step, self.contacts.route(to.0), to, kind);
     }
 
     fn send_on(
         &self,
+        step: &mut Step<'_>,
         route: Route,
-        local: &LocalReplica,
-        context: &Context<'_>,
         (to, attempt): (u32, AttemptId),
         kind: Kind,
-        out: &mut Vec<Effect>,
     ) {
-        let Some(layout) = self.layout(local, context) else {
+        let Some(layout) = self.layout(step.local, step.context) else {
             return;
         };
         let message = TransactionMessage {
-            from: layout.index(local.shard()),
+            from: layout.index(step.shard()),
             attempt,
-            time_ms: local.record_time(context),
+            time_ms: step.local.record_time(step.context),
             kind,
             route,
         };
-        out.push(Effect::SendToShard {
+        step.out.push(Effect::SendToShard {
             shard: layout.shard(to),
             message: Message::Transaction(Box::new(message)),
         });
@@ -265,31 +257,25 @@ impl Transactions {
 
 impl Primary {
     /// Reads the intents and decisions that earlier primaries left, and locks the intents' keys.
-    pub(super) fn load_transactions(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-    ) -> Result<(), StoreError> {
-        let layout = self.transactions.learn_layout(local, context);
-        if layout.is_none_or(|it| it.shards == 1) || !context.stored.may_use(TRANSACTIONS) {
+    pub(super) fn load_transactions(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+        let layout = self.transactions.learn_layout(step);
+        if layout.is_none_or(|it| it.shards == 1) || !step.stored.may_use(TRANSACTIONS) {
             return Ok(());
         }
-        let stored = match read_stored(local, context) {
+        let stored = match read_stored(step) {
             Ok(stored) => stored,
             Err(error) => {
-                self.transactions.is_unreadable = context.clients.has_transactions(local.shard());
-                return local.ignore_if_damaged(error);
+                self.transactions.is_unreadable = step.clients.has_transactions(step.shard());
+                return step.ignore_if_damaged(error);
             }
         };
         for (slot, position, stored) in stored {
-            local.raise_clock(context, 0);
+            step.local.raise_clock(step.context, 0);
             self.transactions.slots.mark_used(slot);
             match stored {
-                Stored::Intent(intent) => {
-                    self.resume_intent(local, context, (slot, position), intent)
-                }
+                Stored::Intent(intent) => self.resume_intent(step, (slot, position), intent),
                 Stored::Decision(decision) => {
-                    self.resume_decision(local, context, (slot, position), decision)
+                    self.resume_decision(step, (slot, position), decision)
                 }
             }
         }
@@ -323,14 +309,12 @@ impl Primary {
     /// Handles a message from the primary of another shard.
     pub fn on_transaction_message(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         message: TransactionMessage,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let state = &mut self.transactions;
         let is_able = !state.is_unreadable && state.outbox.len() < OUTBOX_MAX;
-        let layout = state.learn_layout(local, context);
+        let layout = state.learn_layout(step);
         let Some(layout) = layout.filter(|_| is_able && self.serving) else {
             return Ok(());
         };
@@ -338,114 +322,91 @@ impl Primary {
         if from.max(attempt.coordinator) >= layout.shards {
             return Ok(());
         }
-        local.raise_clock(context, message.time_ms);
-        let end = local.position();
-        let is_own = attempt.coordinator == layout.index(local.shard());
-        self.log.locks_mut().set_time(context.now);
-        let is_probe = self.on_contact(local, context.now, &message);
+        step.local.raise_clock(step.context, message.time_ms);
+        let end = step.local.position();
+        let is_own = attempt.coordinator == layout.index(step.shard());
+        self.log.locks_mut().set_time(step.now);
+        let is_probe = self.on_contact(step.local, step.now, &message);
         let result = match is_own {
             _ if is_probe => Ok(()),
-            true => self.on_participant_message(local, context, (from, attempt), message.kind, out),
-            false => self.on_coordinator_message(local, context, attempt, message.kind, out),
+            true => self.on_participant_message(step, (from, attempt), message.kind),
+            false => self.on_coordinator_message(step, attempt, message.kind),
         };
-        result.or_else(|error| local.ignore_if_damaged(error))?;
-        if local.position() > end {
-            self.replicate(local, context, out)?;
+        result.or_else(|error| step.ignore_if_damaged(error))?;
+        if step.local.position() > end {
+            self.replicate(step)?;
         }
-        self.advance_transactions(local, context, out)
+        self.advance_transactions(step)
     }
 
     /// Does everything that has become possible: sends what is committed, decides attempts, and grants locks.
     #[inline]
-    pub(super) fn advance_transactions(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    pub(super) fn advance_transactions(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
         let state = &self.transactions;
         let has_work = !state.outbox.is_empty()
             || state.attempts.has_complete()
             || self.log.locks().has_candidates();
-        match has_work && self.may_respond(local, context) {
-            true => self.work_off(local, context, out),
+        match has_work && self.may_respond(step) {
+            true => self.work_off(step),
             false => Ok(()),
         }
     }
 
-    fn work_off(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        let (end, mut postponed) = (local.position(), Vec::new());
-        self.log.locks_mut().set_time(context.now);
+    fn work_off(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+        let (end, mut postponed) = (step.local.position(), Vec::new());
+        self.log.locks_mut().set_time(step.now);
         loop {
-            let result = if let Some(outgoing) = self.transactions.next_committed(local) {
-                self.deliver(local, context, outgoing, out)
-            } else if self.transactions.attempts.has_complete() && self.may_log(local, context) {
-                self.decide_next(local, context, out)
+            let result = if let Some(outgoing) = self.transactions.next_committed(step.local) {
+                self.deliver(step, outgoing)
+            } else if self.transactions.attempts.has_complete() && self.may_log(step) {
+                self.decide_next(step)
             } else if let Some(ticket) = self.log.locks_mut().next_turn() {
-                let granted = self.grant(local, context, ticket, out);
+                let granted = self.grant(step, ticket);
                 granted.map(|is_granted| postponed.extend((!is_granted).then_some(ticket)))
             } else {
                 break;
             };
             // A damaged primary skips the step. Its request then ends at its deadline.
-            result.or_else(|error| local.ignore_if_damaged(error))?;
+            result.or_else(|error| step.ignore_if_damaged(error))?;
         }
         self.log.locks_mut().postpone(postponed);
-        match local.position() > end {
-            true => self.replicate(local, context, out),
+        match step.local.position() > end {
+            true => self.replicate(step),
             false => Ok(()),
         }
     }
 
-    fn deliver(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        outgoing: Outgoing,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
+    fn deliver(&mut self, step: &mut Step<'_>, outgoing: Outgoing) -> Result<(), StoreError> {
         match outgoing {
             Outgoing::Message { to, attempt, kind } => {
                 let state = &self.transactions;
-                state.send(local, context, (to, attempt), kind, out)
+                state.send(step, (to, attempt), kind)
             }
-            Outgoing::Vote(attempt, ticket) => self.vote(local, context, (attempt, ticket), out)?,
+            Outgoing::Vote(attempt, ticket) => self.vote(step, (attempt, ticket))?,
             Outgoing::ProbeResponse(probe, route) => {
                 let (to, kind) = (
                     (probe.coordinator, probe),
                     Kind::Released { was_held: false },
                 );
-                self.transactions
-                    .send_on(route, local, context, to, kind, out)
+                self.transactions.send_on(step, route, to, kind)
             }
-            Outgoing::Read(read, ticket) => self.respond_to_read(local, context, read, ticket, out),
+            Outgoing::Read(read, ticket) => self.respond_to_read(step, read, ticket),
         }
         Ok(())
     }
 
     /// Gives a request its turn. Returns false if the primary cannot serve the request yet, and has to try again.
-    fn grant(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        ticket: Ticket,
-        out: &mut Vec<Effect>,
-    ) -> Result<bool, StoreError> {
-        if self.upgrade_locks(local, context, ticket) && self.log.locks().waits(ticket) {
+    fn grant(&mut self, step: &mut Step<'_>, ticket: Ticket) -> Result<bool, StoreError> {
+        if self.upgrade_locks(step, ticket) && self.log.locks().waits(ticket) {
             return Ok(true);
         }
         match self.transactions.owners[&ticket] {
             // The ticket keeps the keys free until the orphan is submitted again.
             Owner::Orphan => Ok(true),
-            Owner::Write(_) => self.grant_write(local, context, ticket, out),
-            Owner::Read(_) => self.grant_read(local, context, ticket, out),
-            Owner::Attempt(number) => self.grant_own_part(local, context, ticket, number, out),
-            Owner::Part(attempt) => self.grant_part(local, context, attempt, out),
+            Owner::Write(_) => self.grant_write(step, ticket),
+            Owner::Read(_) => self.grant_read(step, ticket),
+            Owner::Attempt(number) => self.grant_own_part(step, ticket, number),
+            Owner::Part(attempt) => self.grant_part(step, attempt),
         }
     }
 
@@ -475,53 +436,44 @@ impl Primary {
     }
 
     /// Ends requests at their deadlines, repeats unanswered messages, and deletes the decisions that are done.
-    pub(super) fn sweep_transactions(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        if self
-            .next_transaction_sweep()
-            .is_none_or(|at| context.now < at)
-        {
+    pub(super) fn sweep_transactions(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+        if self.next_transaction_sweep().is_none_or(|at| step.now < at) {
             return Ok(());
         }
-        self.transactions.next_sweep = context.now.next_beat(SWEEP_EVERY.min(local.interval()));
+        self.transactions.next_sweep = step.now.next_beat(SWEEP_EVERY.min(step.interval()));
         if std::mem::take(&mut self.transactions.is_unreadable) {
-            self.load_transactions(local, context)?;
+            self.load_transactions(step)?;
         }
-        self.log.locks_mut().set_time(context.now);
-        self.sweep_contacts(local, context, out);
-        self.expire_waiting(local, context.now, out);
-        self.sweep_attempts(local, context, out);
-        self.sweep_parts(local, context, out);
-        let forgotten = self.sweep_decisions(local, context, out);
-        forgotten.or_else(|error| local.ignore_if_damaged(error))?;
-        self.advance_transactions(local, context, out)
+        self.log.locks_mut().set_time(step.now);
+        self.sweep_contacts(step);
+        self.expire_waiting(step, step.now);
+        self.sweep_attempts(step);
+        self.sweep_parts(step);
+        let forgotten = self.sweep_decisions(step);
+        forgotten.or_else(|error| step.ignore_if_damaged(error))?;
+        self.advance_transactions(step)
     }
 
     /// Refuses all waiting requests, because the primary steps down. The participants of its attempts will ask the next
     /// primary, and learn that nothing was decided.
-    pub(super) fn abort_transactions(&mut self, local: &LocalReplica, out: &mut Vec<Effect>) {
-        let failure = local.not_primary();
-        self.refuse_waiting(local, |_| Some(failure.clone()), out);
-        std::mem::take(&mut self.transactions.attempts).refuse_all(&failure, out);
+    pub(super) fn abort_transactions(&mut self, step: &mut Step<'_>) {
+        let failure = step.local.not_primary();
+        self.refuse_waiting(step, |_| Some(failure.clone()));
+        std::mem::take(&mut self.transactions.attempts).refuse_all(&failure, step.out);
     }
 }
 
 /// Returns the content of each slot, with the position of the record that wrote it.
-fn read_stored(
-    local: &LocalReplica,
-    context: &Context<'_>,
-) -> Result<Vec<(Slot, LogPosition, Stored)>, StoreError> {
-    let objects = local.committed_with_prefix(context, TRANSACTION_PREFIX)?;
+fn read_stored(step: &Step<'_>) -> Result<Vec<(Slot, LogPosition, Stored)>, StoreError> {
+    let objects = step
+        .local
+        .committed_with_prefix(step.context, TRANSACTION_PREFIX)?;
     let stored = objects.iter().map(|(key, object)| {
         let (slot, stored) = (Slot::of_key(key)?, Stored::of_object(object)?);
         Ok((slot, object.last.pair, stored))
     });
     let corrupt = |why: crate::codec::Malformed| {
-        StoreError::Corrupt(format!("shard {}: {why}", local.shard()))
+        StoreError::Corrupt(format!("shard {}: {why}", step.shard()))
     };
     stored.collect::<Result<_, _>>().map_err(corrupt)
 }

@@ -8,10 +8,11 @@ use super::{Outgoing, Owner, Transactions};
 use crate::mutant::Mutant;
 use crate::outcome::{FailedOp, OpResult, Outcome};
 use crate::request::Op;
-use crate::shard::effect::{Caller, Context, Effect, WriteResponse};
+use crate::shard::effect::{Caller, Effect, WriteResponse};
 use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
 use crate::shard::primary::locks::Wanted;
+use crate::shard::step::Step;
 use crate::time::Duration;
 use crate::transaction::{AttemptId, Certainty, Kind, Slot, Stored, TransactionMessage};
 use understudy_proto::{Epoch, LogPosition};
@@ -37,7 +38,7 @@ pub(super) fn may_leave(is_settled: bool, first: Option<&Outgoing>) -> bool {
     is_settled || is_early
 }
 
-// in mod.rs: time_ms: `local.record_time(context)`,
+// in mod.rs: time_ms: `step.local.record_time(step.context)`,
 pub(super) fn time_to_send(time_ms: u64) -> u64 {
     match Mutant::MessageWithoutTime.on() {
         true => 0,
@@ -46,19 +47,17 @@ pub(super) fn time_to_send(time_ms: u64) -> u64 {
 }
 
 /// Runs when a message arrives. The mutants presume an abort at a primary that cannot know the result.
-// in mod.rs: `state.outbox.len() < OUTBOX_MAX; state, (self.serving, self.log.epoch()), local, context, &message, out`; let layout
+// in mod.rs: `state.outbox.len() < OUTBOX_MAX; state, (self.serving, self.log.epoch()), step, &message`; let layout
 pub(super) fn on_message(
     has_room: bool,
     state: &Transactions,
     (is_serving, epoch): (bool, Epoch),
-    local: &LocalReplica,
-    context: &Context<'_>,
+    step: &mut Step<'_>,
     message: &TransactionMessage,
-    out: &mut Vec<Effect>,
 ) -> bool {
     let attempt = message.attempt;
     let is_decision = |slot| {
-        let object = local.newest(context, &Slot(slot).key()).ok().flatten();
+        let object = step.newest(&Slot(slot).key()).ok().flatten();
         let stored = object.and_then(|object| Stored::of_object(&object).ok());
         matches!(stored, Some(Stored::Decision(it)) if it.attempt == attempt)
     };
@@ -68,22 +67,19 @@ pub(super) fn on_message(
     };
     if presumes && matches!(message.kind, Kind::Ask | Kind::Vote { .. }) {
         let abort = Kind::Abort(Certainty::Presumed);
-        state.send(local, context, (message.from, attempt), abort, out);
+        state.send(step, (message.from, attempt), abort);
     }
     has_room
 }
 
 /// Runs after a participant has asked about its waiting parts.
-// in mod.rs: `self.sweep_parts(local, context, out); self, local, context, out`;
-pub(super) fn on_asked(
-    _: (),
-    primary: &mut Primary,
-    local: &mut LocalReplica,
-    context: &Context<'_>,
-    out: &mut Vec<Effect>,
-) {
+// in mod.rs: `self.sweep_parts(step); self, step`;
+pub(super) fn on_asked(_: (), primary: &mut Primary, step: &mut Step<'_>) {
     if !Mutant::IntentTimesOut.on()
-        || primary.transaction_report(local, context).oldest_ms < INTENT_TIMEOUT_MS
+        || primary
+            .transaction_report(step.local, step.context)
+            .oldest_ms
+            < INTENT_TIMEOUT_MS
     {
         return;
     }
@@ -94,12 +90,12 @@ pub(super) fn on_asked(
     });
     if let Some(attempt) = oldest {
         let abort = Kind::Abort(Certainty::Known);
-        let _ = primary.on_coordinator_message(local, context, attempt, abort, out);
+        let _ = primary.on_coordinator_message(step, attempt, abort);
     }
 }
 
 /// Runs when a participant's message for a running attempt arrives.
-// in votes.rs: let at = `attempt.plan.find(from.0).ok(); &mut self.transactions, local, from, &kind`;
+// in votes.rs: let at = `attempt.plan.find(from.0).ok(); &mut self.transactions, step.local, from, &kind`;
 pub(super) fn on_message_for_attempt(
     at: Option<usize>,
     state: &mut Transactions,
@@ -113,7 +109,7 @@ pub(super) fn on_message_for_attempt(
     at
 }
 
-// in decide.rs: if !`||self.admit(local, context, write, out)`? {
+// in decide.rs: if !`||self.admit(step, write)`? {
 pub(super) fn may_decide<E>(admit: impl FnOnce() -> Result<bool, E>) -> Result<bool, E> {
     match Mutant::DecideDespiteFence.on() {
         true => Ok(true),
@@ -121,7 +117,7 @@ pub(super) fn may_decide<E>(admit: impl FnOnce() -> Result<bool, E>) -> Result<b
     }
 }
 
-// in decide.rs: self.responses.push(local, reply_to, batch, `answer; write.caller, out`);
+// in decide.rs: self.responses.push(step.local, reply_to, batch, `answer; write.caller, step.out`);
 pub(super) fn response_to_queue(
     response: WriteResponse,
     caller: Caller,
@@ -213,12 +209,12 @@ pub(super) fn time_needed(time: Duration) -> Duration {
     time.scale(u64::from(!Mutant::QueueWithoutBound.on()), 1)
 }
 
-// in coordinator.rs: `contacts.is_silent(local, it, patience)`
+// in coordinator.rs: `contacts.is_silent(step.local, it, patience)`
 pub(super) fn is_silent(is_silent: bool) -> bool {
     is_silent && !Mutant::NoShardIsSilent.on()
 }
 
-// in contacts.rs: `context.stored.may_use(Feature::Ledgers)`
+// in contacts.rs: `step.stored.may_use(Feature::Ledgers)`
 pub(super) fn may_relay(may_relay: bool) -> bool {
     may_relay && !Mutant::NoRelay.on()
 }

@@ -9,7 +9,6 @@ use crate::fence::is_fenced;
 use crate::outcome::Outcome;
 use crate::record::Body;
 use crate::request::{INTERNAL, Op, Request};
-use crate::shard::effect::{Context, Effect};
 use crate::shard::local::LocalReplica;
 use crate::shard::local::disk_space::reject_cleanup;
 use crate::shard::primary::Primary;
@@ -18,6 +17,7 @@ use crate::shard::primary::object_expiry::delete_due;
 use crate::shard::primary::own_records::log_internal;
 use crate::shard::primary::pending_bytes::with_overhead;
 use crate::shard::primary::write::{explain_failed_bound, may_hide_other_content};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::Duration;
 use crate::transaction::{
@@ -34,23 +34,21 @@ const UNLOGGED_INTERVALS_MAX: u64 = 50;
 impl Primary {
     pub(super) fn on_coordinator_message(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         attempt: AttemptId,
         kind: Kind,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         match kind {
-            Kind::Prepare(prepare) => self.on_prepare(local, context, attempt, prepare, out),
+            Kind::Prepare(prepare) => self.on_prepare(step, attempt, prepare),
             Kind::Commit(commit) => {
-                let is_done = self.commit_part(local, context, attempt, commit, out)?;
+                let is_done = self.commit_part(step, attempt, commit)?;
                 if is_done {
                     let to = (attempt.coordinator, attempt);
-                    self.transactions.send_committed(local, to, Kind::Done);
+                    self.transactions.send_committed(step.local, to, Kind::Done);
                 }
             }
-            Kind::Abort(certainty) => self.abort_part(local, context, attempt, certainty, out)?,
-            Kind::Release { receipt } => self.on_release(local, attempt, receipt),
+            Kind::Abort(certainty) => self.abort_part(step, attempt, certainty)?,
+            Kind::Release { receipt } => self.on_release(step.local, attempt, receipt),
             _ => {}
         }
         Ok(())
@@ -59,8 +57,7 @@ impl Primary {
     /// Locks the keys of an intent that an earlier primary logged.
     pub(super) fn resume_intent(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         (slot, position): (Slot, LogPosition),
         intent: Intent,
     ) {
@@ -74,7 +71,7 @@ impl Primary {
         let ticket = self
             .add_part(intent.attempt, intent.part, wanted, state)
             .ticket;
-        self.upgrade_locks(local, context, ticket);
+        self.upgrade_locks(step, ticket);
         self.log.locks_mut().hold(ticket);
     }
 
@@ -105,87 +102,73 @@ impl Primary {
         }
     }
 
-    fn refuse_part(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        attempt: AttemptId,
-        refusal: Refusal,
-        out: &mut Vec<Effect>,
-    ) {
-        let refusal = match context.stored.may_use(Feature::Ledgers) {
+    fn refuse_part(&mut self, step: &mut Step<'_>, attempt: AttemptId, refusal: Refusal) {
+        let refusal = match step.stored.may_use(Feature::Ledgers) {
             true => refusal,
             false => refusal.at_level_16(),
         };
         let (to, kind) = ((attempt.coordinator, attempt), Kind::Refuse(refusal));
         match refusal {
-            Refusal::Reused | Refusal::Fenced => self.transactions.send_committed(local, to, kind),
-            _ => self.transactions.send(local, context, to, kind, out),
+            Refusal::Reused | Refusal::Fenced => {
+                self.transactions.send_committed(step.local, to, kind)
+            }
+            _ => self.transactions.send(step, to, kind),
         }
-        self.end_part(local, attempt, None);
+        self.end_part(step.local, attempt, None);
     }
 
-    fn on_prepare(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        attempt: AttemptId,
-        prepare: Prepare,
-        out: &mut Vec<Effect>,
-    ) {
+    fn on_prepare(&mut self, step: &mut Step<'_>, attempt: AttemptId, prepare: Prepare) {
         let time_left = prepare
             .whole
             .map(|it| Duration::from_millis(it.time_left_ms.into()));
         let terms = Terms {
             needs_intent: prepare.needs_intent,
             may_wait: prepare.may_wait,
-            deadline: time_left.map(|left| context.now + left),
+            deadline: time_left.map(|left| step.now + left),
             parts: prepare.whole.map(|it| it.parts),
         };
         if let Some(part) = self.transactions.parts.by_attempt.get_mut(&attempt) {
-            part.asked_at = context.now;
+            part.asked_at = step.now;
             return match part.state() {
                 PartState::Waiting(_) => part.enter(PartState::Waiting(terms)),
-                PartState::Reading | PartState::Prepared(_) => self.queue_vote(local, attempt),
+                PartState::Reading | PartState::Prepared(_) => self.queue_vote(step.local, attempt),
             };
         }
         let wanted = Wanted::of_part(&prepare.part);
         // The attempts of this shard may fill its memory while they wait for this part's transaction. So one part always fits.
-        let refusal = if !local.is_in_sync() || (terms.needs_intent && local.too_few_in_sync()) {
-            Refusal::TooFewInSync
-        } else if self.log.locks().meets_stuck_holder(&wanted) {
-            Refusal::Later
-        } else if !self.log.locks().is_empty()
-            && !self.may_queue(local, context.now, &wanted, terms.deadline)
-        {
-            Refusal::Overloaded
-        } else if !terms.may_wait && self.log.locks().would_wait(&wanted) {
-            Refusal::Busy
-        } else {
-            let part = self.add_part(attempt, prepare.part, wanted, PartState::Waiting(terms));
-            part.ask = Retry::after_sending(context.now, local.interval(), 0);
-            part.asked_at = context.now;
-            return;
-        };
-        self.refuse_part(local, context, attempt, refusal, out);
+        let refusal =
+            if !step.local.is_in_sync() || (terms.needs_intent && step.local.too_few_in_sync()) {
+                Refusal::TooFewInSync
+            } else if self.log.locks().meets_stuck_holder(&wanted) {
+                Refusal::Later
+            } else if !self.log.locks().is_empty()
+                && !self.may_queue(step.local, step.now, &wanted, terms.deadline)
+            {
+                Refusal::Overloaded
+            } else if !terms.may_wait && self.log.locks().would_wait(&wanted) {
+                Refusal::Busy
+            } else {
+                let part = self.add_part(attempt, prepare.part, wanted, PartState::Waiting(terms));
+                part.ask = Retry::after_sending(step.now, step.interval(), 0);
+                part.asked_at = step.now;
+                return;
+            };
+        self.refuse_part(step, attempt, refusal);
     }
 
     /// Deletes the part's due objects, takes its locks, and logs its intent. Returns false if that is not possible yet.
     pub(super) fn grant_part(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         attempt: AttemptId,
-        out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
         let part = self.transactions.parts.get(attempt);
         let (PartState::Waiting(terms), ticket) = (part.state(), part.ticket) else {
             unreachable!("only a waiting part gets a turn")
         };
-        let may_go_on = match self.is_writable(local, context) {
+        let may_go_on = match self.is_writable(step) {
             true => {
-                self.has_room(local)
-                    && delete_due(local, context, &mut self.log, part.request.keys(), out)?
+                self.has_room(step.local) && delete_due(step, &mut self.log, part.request.keys())?
             }
             false => !terms.needs_intent,
         };
@@ -194,11 +177,11 @@ impl Primary {
         }
         let is_late = terms
             .deadline
-            .is_some_and(|at| self.is_turn_wasted(context.now, ticket, at));
-        let next = match self.check_request_id(local, context, attempt)? {
+            .is_some_and(|at| self.is_turn_wasted(step.now, ticket, at));
+        let next = match self.check_request_id(step, attempt)? {
             Some(refusal) => Err(refusal),
             None if is_late => Err(Refusal::Overloaded),
-            None if terms.needs_intent => self.log_intent(local, context, attempt, terms, out)?,
+            None if terms.needs_intent => self.log_intent(step, attempt, terms)?,
             None => Ok(PartState::Reading),
         };
         match next {
@@ -206,9 +189,9 @@ impl Primary {
                 let part = self.transactions.parts.by_attempt.get_mut(&attempt);
                 part.expect("a ticket's owner exists").enter(next);
                 self.log.locks_mut().hold(ticket);
-                self.queue_vote(local, attempt);
+                self.queue_vote(step.local, attempt);
             }
-            Err(refusal) => self.refuse_part(local, context, attempt, refusal, out),
+            Err(refusal) => self.refuse_part(step, attempt, refusal),
         }
         Ok(true)
     }
@@ -216,20 +199,19 @@ impl Primary {
     /// Refuses a part whose request id this shard knows with other content, or that may have been applied before.
     fn check_request_id(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         attempt: AttemptId,
     ) -> Result<Option<Refusal>, StoreError> {
         let part = &self.transactions.parts.get(attempt).request;
         let is_writer = writes(&part.ops);
-        if part.id.client == INTERNAL || !(is_writer || context.stored.may_use(Feature::Ledgers)) {
+        if part.id.client == INTERNAL || !(is_writer || step.stored.may_use(Feature::Ledgers)) {
             return Ok(None);
         }
-        Ok(match self.expiry.entry_of_part(local, context, part.id)? {
+        Ok(match self.expiry.entry_of_part(step, part.id)? {
             Ok(None) => None,
             Ok(Some(entry))
                 if entry.fingerprint != part.fingerprint
-                    && !may_hide_other_content(local, &entry) =>
+                    && !may_hide_other_content(step.local, &entry) =>
             {
                 Some(if is_fenced(&entry) {
                     Refusal::Fenced
@@ -245,14 +227,15 @@ impl Primary {
 
     fn log_intent(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         attempt: AttemptId,
         terms: Terms,
-        out: &mut Vec<Effect>,
     ) -> Result<Result<PartState, Refusal>, StoreError> {
         let state = &mut self.transactions;
-        let (slot, time_ms) = (state.slots.lowest_free(), local.record_time(context));
+        let (slot, time_ms) = (
+            state.slots.lowest_free(),
+            step.local.record_time(step.context),
+        );
         let put = Op::Put {
             key: slot.key(),
             value: Intent::encode(
@@ -262,7 +245,7 @@ impl Primary {
                 terms.parts,
             ),
         };
-        let Ok((_, position)) = log_internal(local, context, &mut self.log, vec![put], out)? else {
+        let Ok((_, position)) = log_internal(step, &mut self.log, vec![put])? else {
             return Ok(Err(Refusal::DiskFull));
         };
         state.slots.mark_used(slot);
@@ -287,10 +270,8 @@ impl Primary {
 
     pub(super) fn vote(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         (attempt, ticket): (AttemptId, Ticket),
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         // A delayed `Prepare` may have created the part again since, with an intent that is not committed yet.
         let part = self.transactions.parts.by_attempt.get_mut(&attempt);
@@ -302,40 +283,36 @@ impl Primary {
             .receipt(self.log.epoch())
             .expect("a part votes only with its locks");
         // The position of the finish record is not known yet, so the objects that the part writes and reads get none.
-        let mut outcome = evaluate(&part.request, LogPosition::ZERO, |key| {
-            local.newest(context, key)
-        })?
-        .outcome;
-        explain_failed_bound(local, context, &part.request.preconditions, &mut outcome)?;
+        let mut outcome =
+            evaluate(&part.request, LogPosition::ZERO, |key| step.newest(key))?.outcome;
+        explain_failed_bound(step, &part.request.preconditions, &mut outcome)?;
         let vote = Kind::Vote { receipt, outcome };
         self.transactions
-            .send(local, context, (attempt.coordinator, attempt), vote, out);
+            .send(step, (attempt.coordinator, attempt), vote);
         Ok(())
     }
 
     /// Applies the intent that `commit` names, unless that has happened. Returns false if `Commit` has to be repeated.
     fn commit_part(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         attempt: AttemptId,
         commit: Commit,
-        out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
         let (request, receipt) = (commit.request, commit.receipt);
-        if receipt.epoch > self.epoch() || !self.may_log(local, context) {
+        if receipt.epoch > self.epoch() || !self.may_log(step) {
             return Ok(false);
         }
         let intent = self.transactions.parts.intent_of(attempt);
         let Some(intent) = intent.filter(|it| it.position == receipt) else {
-            self.report_if_lost(local, context, commit, out)?;
+            self.report_if_lost(step, commit)?;
             // Any part that the attempt has now is from a delayed `Prepare`.
-            return self.drop_part(local, context, attempt, out);
+            return self.drop_part(step, attempt);
         };
         let part = &self.transactions.parts.get(attempt).request;
-        let has_entry = match self.expiry.entry_of_part(local, context, request) {
+        let has_entry = match self.expiry.entry_of_part(step, request) {
             Ok(entry) => matches!(entry, Ok(None)),
-            Err(error) => local.ignore_if_damaged(error).map(|()| false)?,
+            Err(error) => step.ignore_if_damaged(error).map(|()| false)?,
         };
         let (mut finish, key) = (part.clone(), intent.slot.key());
         finish.ops.push(Op::Delete { key });
@@ -344,65 +321,56 @@ impl Primary {
             has_entry,
         };
         role.encode(intent.slot, &mut finish.preconditions);
-        let position = self.log.next_position(local);
-        let (body, written) = match perform(finish, position, |key| local.newest(context, key)) {
+        let position = self.log.next_position(step.local);
+        let (body, written) = match perform(finish, position, |key| step.newest(key)) {
             Ok(performed) if matches!(performed.0.outcome, Outcome::Applied(_)) => performed,
             // The locks keep the outcome as it was at the vote, so only damage can have changed it.
             failed => {
                 failed
                     .map(drop)
-                    .or_else(|error| local.ignore_if_damaged(error))?;
+                    .or_else(|error| step.ignore_if_damaged(error))?;
                 let body = unevaluated(part.clone());
-                self.report_part(local, context, body, receipt, out)?;
-                return self.drop_part(local, context, attempt, out);
+                self.report_part(step, body, receipt)?;
+                return self.drop_part(step, attempt);
             }
         };
-        if reject_cleanup(context.stored.disk_space(), &body).is_some() {
+        if reject_cleanup(step.stored.disk_space(), &body).is_some() {
             return Ok(false);
         }
         let body = Body::Request(Box::new(body));
-        self.transactions.parts.last_finish =
-            self.log.append_own(local, context, body, written, out);
+        self.transactions.parts.last_finish = self.log.append_own(step, body, written);
         if has_entry {
             self.expiry.on_decided(request);
         }
-        self.end_part(local, attempt, Some(intent));
+        self.end_part(step.local, attempt, Some(intent));
         Ok(true)
     }
 
     /// If the primary cannot log now, the intent stays, and the participant asks again.
     fn abort_part(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         attempt: AttemptId,
         certainty: Certainty,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         if let Some(intent) = self.transactions.parts.intent_of(attempt) {
-            if !self.may_log(local, context) {
+            if !self.may_log(step) {
                 return Ok(());
             }
-            self.report_if_doubtful(local, context, (attempt, intent.position), certainty, out)?;
+            self.report_if_doubtful(step, (attempt, intent.position), certainty)?;
         }
-        self.drop_part(local, context, attempt, out).map(drop)
+        self.drop_part(step, attempt).map(drop)
     }
 
     /// Ends the attempt's part without applying it. Returns false if the disk is too full to delete the intent.
-    fn drop_part(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        attempt: AttemptId,
-        out: &mut Vec<Effect>,
-    ) -> Result<bool, StoreError> {
+    fn drop_part(&mut self, step: &mut Step<'_>, attempt: AttemptId) -> Result<bool, StoreError> {
         let intent = self.transactions.parts.intent_of(attempt);
         if let Some(key) = intent.map(|it| it.slot.key())
-            && log_internal(local, context, &mut self.log, vec![Op::Delete { key }], out)?.is_err()
+            && log_internal(step, &mut self.log, vec![Op::Delete { key }])?.is_err()
         {
             return Ok(false);
         }
-        self.end_part(local, attempt, intent);
+        self.end_part(step.local, attempt, intent);
         Ok(true)
     }
 
@@ -419,19 +387,14 @@ impl Primary {
 
     /// Ends the parts that must not wait any longer, and asks about the others. Their coordinators may have failed, or a
     /// message may be lost.
-    pub(super) fn sweep_parts(
-        &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        out: &mut Vec<Effect>,
-    ) {
-        let patience = local.interval().scale(UNLOGGED_INTERVALS_MAX, 1);
+    pub(super) fn sweep_parts(&mut self, step: &mut Step<'_>) {
+        let patience = step.interval().scale(UNLOGGED_INTERVALS_MAX, 1);
         let (state, locks) = (&mut self.transactions, self.log.locks());
         let (mut dropped, mut refused, mut stuck, mut due) = (vec![], vec![], vec![], vec![]);
         for (&attempt, part) in &mut state.parts.by_attempt {
-            let is_silent =
-                part.ask.is_overdue() && state.contacts.is_silent(local, attempt.coordinator, 1);
-            let is_abandoned = context.now.since(part.asked_at) >= patience;
+            let is_silent = part.ask.is_overdue()
+                && state.contacts.is_silent(step.local, attempt.coordinator, 1);
+            let is_abandoned = step.now.since(part.asked_at) >= patience;
             match part.state() {
                 PartState::Waiting(_) | PartState::Reading if is_abandoned => dropped.push(attempt),
                 PartState::Waiting(_) if is_silent => dropped.push(attempt),
@@ -443,25 +406,19 @@ impl Primary {
                 }
                 _ => {
                     stuck.extend(is_silent.then_some(part.ticket));
-                    let is_due = part.ask.take_due(context.now, local.interval(), 0);
+                    let is_due = part.ask.take_due(step.now, step.interval(), 0);
                     due.extend(is_due.then_some(attempt));
                 }
             }
         }
         for attempt in due {
-            state.send(
-                local,
-                context,
-                (attempt.coordinator, attempt),
-                Kind::Ask,
-                out,
-            );
+            state.send(step, (attempt.coordinator, attempt), Kind::Ask);
         }
         for attempt in dropped {
-            self.end_part(local, attempt, None);
+            self.end_part(step.local, attempt, None);
         }
         for (attempt, refusal) in refused {
-            self.refuse_part(local, context, attempt, refusal, out);
+            self.refuse_part(step, attempt, refusal);
         }
         self.log.locks_mut().set_stuck(&stuck);
     }

@@ -2,11 +2,12 @@
 
 use super::attempt::{Attempt, Callers, Phase, Progress};
 use crate::outcome::{OpResult, Outcome};
-use crate::shard::effect::{Context, Effect, Read, ShardReadResponse};
+use crate::shard::effect::{Effect, Read, ShardReadResponse};
 use crate::shard::local::LocalReplica;
 use crate::shard::primary::Primary;
 use crate::shard::primary::locks::Wanted;
 use crate::shard::primary::write::{refuse, reused};
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::Duration;
 use crate::transaction::{AttemptId, Kind, Refusal};
@@ -18,11 +19,9 @@ use understudy_proto::limits::TRANSACTION_BYTES_MAX;
 impl Primary {
     pub(super) fn on_participant_message(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         from: (u32, AttemptId),
         kind: Kind,
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         let is_of_epoch = from.1.epoch == self.epoch();
         let attempts = &mut self.transactions.attempts;
@@ -30,7 +29,7 @@ impl Primary {
         let Some(mut attempt) = running.flatten() else {
             match kind {
                 Kind::Done => self.transactions.decisions.on_done(from),
-                Kind::Ask | Kind::Vote { .. } => self.tell_result(local, from),
+                Kind::Ask | Kind::Vote { .. } => self.tell_result(step.local, from),
                 _ => {}
             }
             return Ok(());
@@ -49,29 +48,30 @@ impl Primary {
                         .busy_keys
                         .remove(&attempt.plan.parts[at].request);
                     if self.log.locks().would_wait(&Wanted::of(attempt.own_part())) {
-                        self.restart(local, context, attempt, None, out);
+                        self.restart(step, attempt, None);
                         return Ok(());
                     }
                 }
-                result = self.on_locked(local, context, &mut attempt, out);
+                result = self.on_locked(step, &mut attempt);
             }
             (Some((at, Progress::Asked)), Kind::Refuse(refusal)) => {
                 self.transactions
                     .attempts
                     .busy_keys
                     .insert(&attempt.plan.parts[at].request);
-                return self.on_refused(local, context, attempt, (from.0, refusal), out);
+                return self.on_refused(step, attempt, (from.0, refusal));
             }
             (Some((at, Progress::Locked(_))), Kind::Released { was_held }) if is_releasing => {
                 if !was_held {
-                    self.restart(local, context, attempt, None, out);
+                    self.restart(step, attempt, None);
                     return Ok(());
                 }
                 attempt.advance(at, Progress::Released);
                 if attempt.is_released() {
                     attempt.enter(Phase::Complete);
                     if let Callers::Read(read) = &attempt.callers {
-                        out.push(read_effect(local, read, attempt.outcome()));
+                        step.out
+                            .push(read_effect(step.local, read, attempt.outcome()));
                         return Ok(());
                     }
                 }
@@ -84,37 +84,35 @@ impl Primary {
 
     fn on_refused(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         mut attempt: Box<Attempt>,
         (shard, refusal): (u32, Refusal),
-        out: &mut Vec<Effect>,
     ) -> Result<(), StoreError> {
         if let Refusal::Busy | Refusal::Later = refusal {
             let postponed_by = (refusal == Refusal::Later).then_some(shard);
-            self.restart(local, context, attempt, postponed_by, out);
+            self.restart(step, attempt, postponed_by);
             return Ok(());
         }
         let is_about_id = matches!(
             refusal,
             Refusal::MayHaveRun | Refusal::Reused | Refusal::Fenced
         );
-        if is_about_id && !self.may_respond(local, context) {
+        if is_about_id && !self.may_respond(step) {
             // Without a lease, a successor may have run a retry, and have its outcome.
             self.transactions.attempts.put(attempt);
             return Ok(());
         }
-        self.abandon(local, context, &mut attempt, out);
-        let failure = refused_by(local, attempt.own_part().id, shard, refusal);
+        self.abandon(step, &mut attempt);
+        let failure = refused_by(step.local, attempt.own_part().id, shard, refusal);
         let (true, Callers::Writes(writes)) = (is_about_id, &attempt.callers) else {
-            attempt.callers.refuse(&failure, out);
+            attempt.callers.refuse(&failure, step.out);
             return Ok(());
         };
         // This shard may have stored an entry for the id meanwhile, which gives a more exact response.
         let mut result = Ok(());
         for write in writes {
-            match self.admit(local, context, write, out) {
-                Ok(true) => refuse(write.caller, failure.clone(), out),
+            match self.admit(step, write) {
+                Ok(true) => refuse(write.caller, failure.clone(), step.out),
                 Ok(false) => {}
                 Err(error) => result = Err(error),
             }

@@ -19,6 +19,7 @@ use crate::shard::primary::object_expiry::delete_due;
 use crate::shard::primary::pending_bytes::with_overhead;
 use crate::shard::primary::write::refuse;
 use crate::shard::reads;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::Instant;
 use bytes::Bytes;
@@ -42,20 +43,15 @@ pub struct OrphanTurn {
 
 impl Primary {
     /// Whether the write has keys in other shards, or meets a lock.
-    pub(in crate::shard::primary) fn must_defer(
-        &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-        write: &Write,
-    ) -> bool {
+    pub(in crate::shard::primary) fn must_defer(&self, step: &Step<'_>, write: &Write) -> bool {
         let (request, locks) = (&write.request, self.log.locks());
         let has_several_keys = request.ops.len() + request.preconditions.len() > 1;
         let meets_lock = || {
             let wanted = Wanted::of(request);
-            let unsharable = || self.unsharable_keys(local, context, &wanted, &request.ops);
+            let unsharable = || self.unsharable_keys(step, &wanted, &request.ops);
             locks.would_wait(&wanted) || unsharable().iter().any(|key| locks.is_held(key))
         };
-        (has_several_keys && self.spans_shards(local, context, request.keys()))
+        (has_several_keys && self.spans_shards(step.local, step.context, request.keys()))
             || (!locks.is_empty() && meets_lock())
     }
 
@@ -70,20 +66,14 @@ impl Primary {
     }
 
     /// Starts a transaction, or queues a write. The request has passed the checks for a new one.
-    pub(in crate::shard::primary) fn defer_write(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        write: Write,
-        out: &mut Vec<Effect>,
-    ) {
-        if self.spans_shards(local, context, write.request.keys()) {
-            return self.coordinate_write(local, context, write, out);
+    pub(in crate::shard::primary) fn defer_write(&mut self, step: &mut Step<'_>, write: Write) {
+        if self.spans_shards(step.local, step.context, write.request.keys()) {
+            return self.coordinate_write(step, write);
         }
         let bytes = with_overhead(write.request.size());
         let wanted = Wanted::of(&write.request);
-        if !self.may_queue(local, context.now, &wanted, Some(write.deadline)) {
-            return refuse(write.caller, too_many_waiting(), out);
+        if !self.may_queue(step.local, step.now, &wanted, Some(write.deadline)) {
+            return refuse(write.caller, too_many_waiting(), step.out);
         }
         self.enqueue(Owner::Write(Box::new(write)), wanted, bytes);
     }
@@ -118,16 +108,14 @@ impl Primary {
 
     pub(super) fn grant_write(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         ticket: Ticket,
-        out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
-        if !self.may_log(local, context) {
+        if !self.may_log(step) {
             return Ok(false);
         }
-        if let Some(Owner::Write(write)) = self.release(local, ticket) {
-            self.run_write(local, context, *write, out)?;
+        if let Some(Owner::Write(write)) = self.release(step.local, ticket) {
+            self.run_write(step, *write)?;
         }
         Ok(true)
     }
@@ -169,31 +157,19 @@ impl Primary {
     }
 
     /// Serves a read once the transactions allow it.
-    pub fn defer_read(
-        &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
-        read: Read,
-        out: &mut Vec<Effect>,
-    ) -> Result<(), StoreError> {
-        let checked = self.check_serving(local, context);
+    pub fn defer_read(&mut self, step: &mut Step<'_>, read: Read) -> Result<(), StoreError> {
+        let checked = self.check_serving(step.local, step.context);
         if let Err(failure) = checked.and(self.transactions.check_readable()) {
-            reads::refuse(read, failure, out);
-        } else if self.spans_shards(local, context, read.keys.iter()) {
-            self.coordinate_read(local, context, read, out);
+            reads::refuse(read, failure, step.out);
+        } else if self.spans_shards(step.local, step.context, read.keys.iter()) {
+            self.coordinate_read(step, read);
         } else {
-            self.queue_read(local, context.now, read, out);
+            self.queue_read(step, step.now, read);
         }
-        self.advance_transactions(local, context, out)
+        self.advance_transactions(step)
     }
 
-    fn queue_read(
-        &mut self,
-        local: &LocalReplica,
-        now: Instant,
-        read: Read,
-        out: &mut Vec<Effect>,
-    ) {
+    fn queue_read(&mut self, step: &mut Step<'_>, now: Instant, read: Read) {
         let intent = match &read.keys[..] {
             [] => self.writing_intent_before(Ticket(u64::MAX), read.range.as_deref()),
             [key] => self.exclusive_intent_on(key),
@@ -204,16 +180,16 @@ impl Primary {
             Some(ticket) => {
                 let is_contended = self.barriers_of(ticket).next().is_some();
                 self.has_room_to_wait(
-                    local,
+                    step.local,
                     self.kind_of_wait(self.log.locks().wanted(ticket), is_contended),
                 )
             }
-            None => self.may_queue(local, now, &wanted, Some(read.deadline)),
+            None => self.may_queue(step.local, now, &wanted, Some(read.deadline)),
         };
         if !has_room {
-            reads::refuse(read, too_many_waiting(), out);
+            reads::refuse(read, too_many_waiting(), step.out);
         } else if intent.is_some() || read.keys.is_empty() {
-            self.await_intent(local, read, intent);
+            self.await_intent(step.local, read, intent);
         } else {
             let bytes = with_overhead(read.keys.iter().map(Bytes::len).sum());
             self.enqueue(Owner::Read(Box::new(read)), wanted, bytes);
@@ -263,70 +239,62 @@ impl Primary {
 
     pub(super) fn grant_read(
         &mut self,
-        local: &mut LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         ticket: Ticket,
-        out: &mut Vec<Effect>,
     ) -> Result<bool, StoreError> {
         if let Some(Owner::Read(read)) = self.transactions.owners.get(&ticket)
-            && self.is_writable(local, context)
-            && !(self.has_room(local)
-                && delete_due(local, context, &mut self.log, read.keys.iter(), out)?)
+            && self.is_writable(step)
+            && !(self.has_room(step.local) && delete_due(step, &mut self.log, read.keys.iter())?)
         {
             return Ok(false);
         }
         if let Some(Owner::Read(read)) = self.transactions.owners.remove(&ticket) {
             self.log.locks_mut().hold(ticket);
             let outgoing = Outgoing::Read(*read, Some(ticket));
-            self.transactions.after_commit(local, outgoing);
+            self.transactions.after_commit(step.local, outgoing);
         }
         Ok(true)
     }
 
     pub(super) fn respond_to_read(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &mut Step<'_>,
         read: Read,
         ticket: Option<Ticket>,
-        out: &mut Vec<Effect>,
     ) {
-        out.push(Effect::Read {
+        step.out.push(Effect::Read {
             caller: read.caller,
-            response: local.read_objects(context, &read.keys, true, None),
+            response: step
+                .local
+                .read_objects(step.context, &read.keys, true, None),
             as_primary: true,
         });
         if let Some(ticket) = ticket {
-            self.release(local, ticket);
+            self.release(step.local, ticket);
         }
     }
 
-    pub(super) fn expire_waiting(
-        &mut self,
-        local: &LocalReplica,
-        now: Instant,
-        out: &mut Vec<Effect>,
-    ) {
+    pub(super) fn expire_waiting(&mut self, step: &mut Step<'_>, now: Instant) {
         let why = "the deadline passed while a transaction across shards had locked a key; this attempt did not run";
         let failure =
             |deadline| (now >= deadline).then(|| Failure::no(Reason::DeadlinePassed, why));
-        self.refuse_waiting(local, failure, out);
+        self.refuse_waiting(step, failure);
         if let Some(turn) = self.transactions.orphan.take_if(|it| now >= it.until) {
-            self.release(local, turn.ticket);
+            self.release(step.local, turn.ticket);
         }
     }
 
     /// Refuses each waiting request for whose deadline `failure` returns an error.
     pub(super) fn refuse_waiting(
         &mut self,
-        local: &LocalReplica,
+        step: &mut Step<'_>,
         failure: impl Fn(Instant) -> Option<Failure>,
-        out: &mut Vec<Effect>,
     ) {
         let state = &mut self.transactions;
         let mut released = Vec::new();
         let mut is_refused = |read: &Read| {
-            let refused = failure(read.deadline).map(|it| reads::refuse(read.clone(), it, out));
+            let refused =
+                failure(read.deadline).map(|it| reads::refuse(read.clone(), it, step.out));
             refused.is_some()
         };
         state.barriers.retain(|_, read| !is_refused(read));
@@ -347,12 +315,12 @@ impl Primary {
             if let Owner::Write(write) = owner
                 && let Some(failure) = failure(write.deadline)
             {
-                refuse(write.caller, failure, out);
+                refuse(write.caller, failure, step.out);
                 released.push(*ticket);
             }
         }
         for ticket in released {
-            self.release(local, ticket);
+            self.release(step.local, ticket);
         }
     }
 }

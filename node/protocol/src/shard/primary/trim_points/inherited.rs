@@ -6,8 +6,7 @@
 
 use super::TrimPoint;
 use crate::record::Record;
-use crate::shard::effect::Context;
-use crate::shard::local::LocalReplica;
+use crate::shard::step::Step;
 use crate::store::StoreError;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -47,21 +46,19 @@ impl InheritedLog {
     /// Takes one sample, and counts about `budget` bytes in pages of `page_bytes`.
     pub fn measure(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         mut budget: u64,
         page_bytes: u64,
     ) -> Result<(), StoreError> {
         if let Some(version) = self.unsampled.pop_front()
-            && let Some((record, ..)) = self.read(local, context, &(version..version + 1), 1)?
+            && let Some((record, ..)) = self.read(step, &(version..version + 1), 1)?
         {
             self.points.entry(record.position).or_default().1 = record.time_ms;
         }
         while budget > 0
             && let Some(mut part) = self.uncounted.pop()
         {
-            let Some((first, records, bytes)) =
-                self.read(local, context, &part, page_bytes.min(budget))?
+            let Some((first, records, bytes)) = self.read(step, &part, page_bytes.min(budget))?
             else {
                 continue;
             };
@@ -80,14 +77,16 @@ impl InheritedLog {
     /// needs its records will detect the damage, and otherwise the damage disappears when the log is trimmed.
     fn read(
         &mut self,
-        local: &LocalReplica,
-        context: &Context<'_>,
+        step: &Step<'_>,
         versions: &Range<u64>,
         bytes_max: u64,
     ) -> Result<Option<(Record, u64, u64)>, StoreError> {
-        let (shard, generation, from) =
-            (local.shard(), local.generation(), Version(versions.start));
-        let mut page = match context
+        let (shard, generation, from) = (
+            step.shard(),
+            step.local.generation(),
+            Version(versions.start),
+        );
+        let mut page = match step
             .stored
             .records(shard, generation, from, bytes_max as usize)
         {
