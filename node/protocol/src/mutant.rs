@@ -10,7 +10,7 @@
 //! 2. Add a hook that takes the correct value as its first argument, and returns that value unless the mutant is active. A comment above
 //!    the hook quotes text that occurs exactly once in the target file, with the expression in backticks:
 //!    ```ignore
-//!    // in mod.rs: `!lease.is_retired() && either()`
+//!    // in authority.rs: `!lease.is_retired() && either()`
 //!    pub fn is_leased(is_leased: bool) -> bool {
 //!        is_leased || Mutant::SkipLeaseCheck.on()
 //!    }

@@ -1,7 +1,9 @@
 //! The read-only queries that a driver can make on a replica between two steps.
 
 use super::local::LogView;
-use super::primary::{HeldLog, Lag, Load, Primary, TransactionReport, deletion_time, is_due};
+use super::primary::{
+    HeldLog, Lag, Load, Primary, TransactionReport, Witnesses, deletion_time, is_due,
+};
 use super::replica::Replica;
 use super::role::Role;
 use super::subscriber_call::DistributionReport;
@@ -186,7 +188,9 @@ impl Replica {
         let is_unsettled = |(batch, entry): (u64, DedupEntry)| {
             !self.local.is_settled(batch, entry.position) && !is_fenced(&entry)
         };
-        Ok(self.as_primary().is_some_and(|it| it.has_transaction(id))
+        Ok(self
+            .as_primary()
+            .is_some_and(|it| it.transactions().has_request(id))
             || self.local.dedup(context, id)?.is_some_and(is_unsettled))
     }
 
@@ -230,6 +234,10 @@ impl Replica {
         }
     }
 
+    fn witnesses(&self) -> Option<&Witnesses> {
+        Some(&self.as_primary()?.authority().witnesses)
+    }
+
     /// Returns the epoch in which this process acts as primary, and for which it needs a lease.
     pub fn primary_epoch(&self) -> Option<Epoch> {
         self.as_primary().map(|primary| primary.epoch())
@@ -237,8 +245,8 @@ impl Replica {
 
     /// Whether this is a primary, and a secondary that is still making progress lacks records of its log.
     pub fn is_ahead_of_replicas(&self, now: Instant) -> bool {
-        self.as_primary()
-            .is_some_and(|primary| primary.is_ahead_of_replicas(&self.local, now))
+        let tracker = self.as_primary().map(|it| it.followers().tracker());
+        tracker.is_some_and(|it| it.has_lagging_candidate(&self.local, now))
     }
 
     /// Returns the lag of the slowest secondary, or `None` if there is no lag or this is not the primary.
@@ -248,7 +256,7 @@ impl Replica {
 
     pub fn held_log(&self) -> HeldLog {
         self.as_primary()
-            .map(|it| it.held_log())
+            .map(|it| it.followers().held_log())
             .unwrap_or_default()
     }
 
@@ -260,7 +268,7 @@ impl Replica {
     /// Returns the transactions across shards that are in progress. Only a primary has any.
     pub fn transactions(&self, context: &Context<'_>) -> TransactionReport {
         let primary = self.as_primary();
-        let report = primary.map(|primary| primary.transaction_report(&self.local, context));
+        let report = primary.map(|primary| primary.transactions().report(&self.local, context));
         report.unwrap_or_default()
     }
 
@@ -273,26 +281,25 @@ impl Replica {
     /// Visits the nodes that have catch-up records, read from the store, in flight.
     pub fn for_each_catch_up(&self, visit: impl FnMut(NodeId)) {
         if let Some(primary) = self.as_primary() {
-            primary.catch_up_nodes().for_each(visit);
+            primary.followers().streams.catch_up_nodes().for_each(visit);
         }
     }
 
     /// Whether this is a primary with a valid lease from its witnesses.
     pub fn has_witness_lease(&self, now: Instant) -> bool {
-        self.as_primary()
-            .is_some_and(|primary| primary.has_witness_lease(&self.local, now))
+        self.witnesses()
+            .is_some_and(|it| it.has_lease(self.local.assignment(), now))
     }
 
     /// Whether the primary has requested the removal of its last witness, and waits for the resulting assignment.
     pub fn is_witness_lease_relinquished(&self) -> bool {
-        self.as_primary()
-            .is_some_and(|primary| primary.is_witness_lease_relinquished())
+        self.witnesses().is_some_and(Witnesses::is_relinquished)
     }
 
     /// Returns the replicas whose responses the witness lease requires: the current witnesses, and those being added.
     pub fn required_witnesses(&self) -> BTreeSet<ReplicaId> {
-        self.as_primary()
-            .map(|primary| primary.required_witnesses(&self.local))
+        self.witnesses()
+            .map(|it| it.required(self.local.assignment()))
             .unwrap_or_default()
     }
 }

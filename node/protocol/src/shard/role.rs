@@ -37,7 +37,7 @@ impl Role {
         context: &Context<'_>,
     ) -> Result<(), Failure> {
         match self {
-            Role::Primary(primary) => primary.check_serving(local, context),
+            Role::Primary(primary) => primary.authority().check_serving(local, context),
             Role::Idle | Role::Secondary(_) => Err(local.refusal()),
         }
     }

@@ -2,7 +2,8 @@
 //!
 //! No protocol decision reads the state or the results of this file, so it cannot affect an invariant.
 
-use super::Primary;
+use super::log::Log;
+use super::tracker::Tracker;
 use crate::shard::local::LocalReplica;
 use std::collections::VecDeque;
 use understudy_proto::Version;
@@ -22,23 +23,23 @@ pub struct Lag {
     pub bytes: u64,
 }
 
-impl Primary {
+impl Lag {
     /// Returns `None` if no secondary lags. Joining replicas are ignored: a new replica lacks the whole log, which would
     /// make every rebalancing look like a lag of days.
-    pub fn lag(&self, local: &LocalReplica) -> Option<Lag> {
+    pub fn of(local: &LocalReplica, log: &Log, tracker: &Tracker) -> Option<Lag> {
         // A secondary that has not reported in this epoch lacks at least the epoch's records.
-        let before_epoch = Version(self.log.start().version.0.saturating_sub(1));
+        let before_epoch = Version(log.start().version.0.saturating_sub(1));
         let secondaries = local.assignment().secondaries.iter();
         let slowest = secondaries
             .filter(|replica| **replica != local.id())
-            .map(|replica| self.tracker.furthest(*replica))
+            .map(|replica| tracker.furthest(*replica))
             .map(|furthest| furthest.map_or(before_epoch, |position| position.version))
             .min()?
             .max(local.base().version);
-        let (trim_points, end) = (self.log.trim_points(), local.position().version);
+        let (trim_points, end) = (log.trim_points(), local.position().version);
         (slowest < local.durable().version).then(|| Lag {
             first_missing: slowest.next(),
-            written_ms: self.log.write_times().of(slowest.next()),
+            written_ms: log.write_times().of(slowest.next()),
             bytes: trim_points.interpolate_bytes_after(slowest, end),
         })
     }

@@ -11,7 +11,6 @@ use super::cached_record::CachedRecord;
 use super::expiry_cache::Upcoming;
 use super::lag::WriteTimes;
 use super::later_writes::LaterWrites;
-use super::locks::Locks;
 use super::pending_bytes::{LoggedBytes, object_bytes};
 use super::trim_points::TrimPoints;
 use crate::evaluate::Written;
@@ -50,8 +49,6 @@ pub struct Log {
     /// may still arrive.
     later_writes: LaterWrites,
     upcoming: Upcoming,
-    /// The keys that no new record may change, because a transaction across shards depends on them.
-    locks: Locks,
     /// The latest position after which a read of the log has failed. A follower whose log ends at or before it cannot
     /// catch up from this log, because it would need the unreadable record.
     unreadable_after: Option<LogPosition>,
@@ -83,7 +80,6 @@ impl Log {
                 false => LaterWrites::default(),
             },
             upcoming: Upcoming::default(),
-            locks: Locks::default(),
             unreadable_after: None,
         }
     }
@@ -288,14 +284,6 @@ impl Log {
 
     pub fn later_writes(&self) -> &LaterWrites {
         &self.later_writes
-    }
-
-    pub fn locks(&self) -> &Locks {
-        &self.locks
-    }
-
-    pub fn locks_mut(&mut self) -> &mut Locks {
-        &mut self.locks
     }
 
     /// Returns the cache of the next expiry times.

@@ -18,7 +18,6 @@
 //! A delta is only an alternative to the records, and a snapshot is consistent from any earlier start of its records
 //! (`snapshot.rs`). Both transfers take longer with a hold, so a shard that cannot commit ignores the holds for them (I13).
 
-use super::Primary;
 use super::trim_points::TrimPoints;
 use crate::policy::LogHold;
 use crate::record::Record;
@@ -42,6 +41,13 @@ pub struct LogHolds {
 }
 
 impl LogHolds {
+    pub fn report(&self) -> HeldLog {
+        HeldLog {
+            bytes: self.bytes,
+            has_lost_hold: self.is_too_short || !self.lost.is_empty(),
+        }
+    }
+
     /// Checks whether the log still reaches back to every hold.
     pub fn check_start(&mut self, step: &Step<'_>) -> Result<(), StoreError> {
         let holds = step.clients.log_holds(step.shard());
@@ -112,14 +118,4 @@ pub struct HeldLog {
     pub bytes: u64,
     /// Whether a hold has exceeded its limit, or the log lacks some of its records.
     pub has_lost_hold: bool,
-}
-
-impl Primary {
-    pub fn held_log(&self) -> HeldLog {
-        let holds = &self.trimming.holds;
-        HeldLog {
-            bytes: holds.bytes,
-            has_lost_hold: holds.is_too_short || !holds.lost.is_empty(),
-        }
-    }
 }

@@ -15,7 +15,7 @@ use crate::time::ClusterTime;
 use bytes::Bytes;
 use understudy_proto::{Epoch, LogPosition, ReplicaId};
 
-// in mod.rs: `!lease.is_retired() && either()`
+// in authority.rs: `!lease.is_retired() && either()`
 pub fn is_leased(is_leased: bool) -> bool {
     is_leased || Mutant::SkipLeaseCheck.on()
 }
@@ -34,7 +34,7 @@ pub fn is_too_old(is_too_old: bool) -> bool {
 pub fn resumed(step: &Step<'_>, epoch: Epoch) -> Primary {
     let log = Log::new(step, epoch, step.local.position());
     let mut primary = Primary::new(step, log, step.local.emitted());
-    primary.serving = true;
+    primary.writer.authority.start_serving();
     primary
 }
 

@@ -17,8 +17,9 @@
 //! The size and the timing of sweeps only decide how late an object goes. Sweeps may overlap, because the newest state includes
 //! the records that are not settled yet.
 
-use super::Primary;
+use super::locks::Locks;
 use super::log::Log;
+use super::writer::Writer;
 use crate::evaluate::perform;
 use crate::object::Object;
 use crate::outcome::Outcome;
@@ -131,6 +132,98 @@ impl Sweeps {
     pub fn on_reconciled(&mut self, now: Instant) {
         self.not_before = now + ORPHANS_INTERVAL;
     }
+
+    /// Deletes the next due objects, if a sweep is due.
+    pub fn sweep(
+        &mut self,
+        step: &mut Step<'_>,
+        writer: &mut Writer,
+        locks: &Locks,
+    ) -> Result<(), StoreError> {
+        let next_at = self.next_at(&writer.log);
+        if next_at.is_none_or(|at| step.now < at)
+            || !writer.authority.is_serving()
+            || self.must_settle(step.local)
+        {
+            return Ok(());
+        }
+        let delay = match self.sweep_once(step, writer, locks) {
+            Ok(delay) => delay,
+            Err(error) => step.ignore_if_damaged(error).map(|()| RETRY_INTERVAL)?,
+        };
+        self.next_at = step.now + delay;
+        self.planned_for_ms = writer.log.upcoming().earliest_ms().unwrap_or(u64::MAX);
+        Ok(())
+    }
+
+    /// Returns the time until the next sweep.
+    fn sweep_once(
+        &mut self,
+        step: &mut Step<'_>,
+        writer: &mut Writer,
+        locks: &Locks,
+    ) -> Result<Duration, StoreError> {
+        let time = deletion_time(step.local, step.context).filter(|_| writer.may_log(step));
+        // Without a time, only the first page of the index is read. That shows whether any object expires at all.
+        let now_ms = time.map_or(0, |time| time.earliest_ms);
+        let soon_due = writer
+            .log
+            .upcoming_mut()
+            .take_soon_due(step, now_ms + 2 * SLEEP_MS_MAX)?;
+        step.out
+            .extend((!soon_due.is_empty()).then_some(Effect::Prefetch(soon_due)));
+        let added = writer.log.upcoming_mut().take_added();
+        if added == 0 && self.must_wait(step.now) {
+            return Ok(SWEEP_INTERVAL);
+        }
+        let limit = (added + TURN_OBJECTS).min(OPS_PER_REQUEST_MAX);
+        let mut entries = due_entries(step, writer, locks, now_ms, limit)?;
+        let wanted = entries.len().saturating_sub(added);
+        let granted = self.take_turn(step.context, wanted);
+        if wanted > 0 && added + granted == 0 {
+            return Ok(SWEEP_INTERVAL);
+        }
+        entries.truncate(added + granted);
+        let mut keys = entries.iter().map(|(_, key)| key).peekable();
+        let bytes = match added {
+            0 => TURN_OBJECTS * BYTES_PER_OBJECT,
+            _ => RECORD_BYTES,
+        };
+        if let Some(logged) = delete_next_due(step, &mut writer.log, locks, &mut keys, bytes)? {
+            if wanted > 0 && self.turn.is_none() {
+                // The size was unknown when the turn was booked, so it delays the next turns.
+                step.pace.book_expiries(logged.size_cost, step.now);
+            }
+            let earliest_ms = writer.log.upcoming().earliest_ms();
+            self.has_backlog = earliest_ms.is_some_and(|at_ms| at_ms <= now_ms);
+            if self.has_backlog {
+                // Large objects fill a record before all deletions that need no turn are made.
+                let unused = added.saturating_sub(logged.objects);
+                writer.log.upcoming_mut().put_back_added(unused);
+            }
+            self.unsettled.push_back(logged);
+            if step.local.is_in_sync() {
+                writer.replicate(step)?;
+            }
+            return Ok(SWEEP_INTERVAL);
+        }
+        // Only corruption can leave an entry without its object.
+        for (entry, key) in &entries {
+            let object = step.newest(key)?;
+            if object
+                .and_then(|it| it.expires_at_ms())
+                .is_none_or(|at| at > now_ms)
+            {
+                writer.log.upcoming_mut().skip(entry);
+            }
+        }
+        Ok(match (time, writer.log.upcoming().earliest_ms()) {
+            (Some(_), Some(at_ms)) if at_ms > now_ms => {
+                Duration::from_millis((at_ms - now_ms).min(SLEEP_MS_MAX))
+            }
+            _ => RETRY_INTERVAL,
+        })
+    }
 }
 
 /// Turns each time to live in the request into an expiry time.
@@ -168,22 +261,26 @@ pub fn is_due(object: &Object, time: ClusterTime) -> bool {
 pub fn delete_due<'a>(
     step: &mut Step<'_>,
     log: &mut Log,
+    locks: &Locks,
     keys: impl Iterator<Item = &'a Bytes>,
 ) -> Result<bool, StoreError> {
     let (mut keys, mut bytes) = (keys.peekable(), 0);
-    while let Some(logged) = delete_next_due(step, log, &mut keys, RECORD_BYTES)?
+    while let Some(logged) = delete_next_due(step, log, locks, &mut keys, RECORD_BYTES)?
         && keys.peek().is_some()
     {
         bytes += logged.size_cost * BYTES_PER_OBJECT;
         if bytes >= STEP_BYTES {
-            let keys = keys.filter(|key| !log.locks().is_held(key));
+            let keys = keys.filter(|key| !locks.is_held(key));
             return Ok(!has_due(step, keys)?);
         }
     }
     Ok(true)
 }
 
-fn has_due<'a>(step: &Step<'_>, keys: impl Iterator<Item = &'a Bytes>) -> Result<bool, StoreError> {
+pub fn has_due<'a>(
+    step: &Step<'_>,
+    keys: impl Iterator<Item = &'a Bytes>,
+) -> Result<bool, StoreError> {
     let Some(time) = deletion_time(step.local, step.context) else {
         return Ok(false);
     };
@@ -206,6 +303,7 @@ pub fn deletions_pending() -> Failure {
 fn delete_next_due<'a>(
     step: &mut Step<'_>,
     log: &mut Log,
+    locks: &Locks,
     keys: &mut Peekable<impl Iterator<Item = &'a Bytes>>,
     bytes_max: usize,
 ) -> Result<Option<Logged>, StoreError> {
@@ -219,7 +317,7 @@ fn delete_next_due<'a>(
     let (mut due, mut bytes) = (BTreeMap::new(), 0);
     while let Some(&key) = keys.peek() {
         if !due.contains_key(key)
-            && !log.locks().is_held(key)
+            && !locks.is_held(key)
             && let Some(object) = step.newest(key)?.filter(|it| is_due(it, time))
         {
             let with_next = bytes + record_bytes(key, &object);
@@ -269,127 +367,23 @@ fn record_bytes(key: &[u8], object: &Object) -> usize {
     3 * (key.len() + 128) + 32 * object.components.len() + object.size()
 }
 
-impl Primary {
-    /// Deletes the due objects among the keys of a read. Returns the position that the read must wait for, or `None`
-    /// if the memory does not allow all deletions now.
-    pub fn prepare_read(
-        &mut self,
-        step: &mut Step<'_>,
-        keys: &[Bytes],
-    ) -> Result<Option<LogPosition>, StoreError> {
-        if !self.is_writable(step) {
-            return Ok(Some(LogPosition::ZERO));
+/// Returns up to `limit` due index entries that no open update or lock blocks, each with its object's key.
+fn due_entries(
+    step: &Step<'_>,
+    writer: &mut Writer,
+    locks: &Locks,
+    now_ms: u64,
+    limit: usize,
+) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    loop {
+        let (upcoming, distribution) = (writer.log.upcoming(), writer.distribution());
+        let due = upcoming.due(now_ms);
+        let due = due.filter_map(|entry| Some((entry.clone(), parse_index_key(entry)?.1)));
+        let free = due.filter(|(_, key)| !distribution.blocks_key(key) && !locks.is_held(key));
+        let entries: Vec<(Bytes, Bytes)> = free.take(limit).collect();
+        if entries.len() == limit || !upcoming.may_lack_due(now_ms) {
+            return Ok(entries);
         }
-        let keys = keys.iter().filter(|key| !self.distribution.blocks_key(key));
-        let is_complete = match self.has_room(step.local) && !step.pace.is_writer_full() {
-            true => delete_due(step, &mut self.log, keys)?,
-            false => !has_due(step, keys)?,
-        };
-        self.replicate(step)?;
-        // An earlier record may already have deleted or renewed the objects.
-        Ok(is_complete.then(|| step.local.position()))
-    }
-
-    /// Deletes the next due objects, if a sweep is due.
-    pub(super) fn sweep_objects(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
-        let next_at = self.sweeps.next_at(&self.log);
-        if next_at.is_none_or(|at| step.now < at)
-            || !self.serving
-            || self.sweeps.must_settle(step.local)
-        {
-            return Ok(());
-        }
-        let delay = match self.sweep_once(step) {
-            Ok(delay) => delay,
-            Err(error) => step.ignore_if_damaged(error).map(|()| RETRY_INTERVAL)?,
-        };
-        self.sweeps.next_at = step.now + delay;
-        self.sweeps.planned_for_ms = self.log.upcoming().earliest_ms().unwrap_or(u64::MAX);
-        Ok(())
-    }
-
-    /// Returns the time until the next sweep.
-    fn sweep_once(&mut self, step: &mut Step<'_>) -> Result<Duration, StoreError> {
-        let time = deletion_time(step.local, step.context).filter(|_| self.may_log(step));
-        // Without a time, only the first page of the index is read. That shows whether any object expires at all.
-        let now_ms = time.map_or(0, |time| time.earliest_ms);
-        let soon_due = self
-            .log
-            .upcoming_mut()
-            .take_soon_due(step, now_ms + 2 * SLEEP_MS_MAX)?;
-        step.out
-            .extend((!soon_due.is_empty()).then_some(Effect::Prefetch(soon_due)));
-        let added = self.log.upcoming_mut().take_added();
-        if added == 0 && self.sweeps.must_wait(step.now) {
-            return Ok(SWEEP_INTERVAL);
-        }
-        let limit = (added + TURN_OBJECTS).min(OPS_PER_REQUEST_MAX);
-        let mut entries = self.due_entries(step, now_ms, limit)?;
-        let wanted = entries.len().saturating_sub(added);
-        let granted = self.sweeps.take_turn(step.context, wanted);
-        if wanted > 0 && added + granted == 0 {
-            return Ok(SWEEP_INTERVAL);
-        }
-        entries.truncate(added + granted);
-        let mut keys = entries.iter().map(|(_, key)| key).peekable();
-        let bytes = match added {
-            0 => TURN_OBJECTS * BYTES_PER_OBJECT,
-            _ => RECORD_BYTES,
-        };
-        if let Some(logged) = delete_next_due(step, &mut self.log, &mut keys, bytes)? {
-            if wanted > 0 && self.sweeps.turn.is_none() {
-                // The size was unknown when the turn was booked, so it delays the next turns.
-                step.pace.book_expiries(logged.size_cost, step.now);
-            }
-            let earliest_ms = self.log.upcoming().earliest_ms();
-            self.sweeps.has_backlog = earliest_ms.is_some_and(|at_ms| at_ms <= now_ms);
-            if self.sweeps.has_backlog {
-                // Large objects fill a record before all deletions that need no turn are made.
-                let unused = added.saturating_sub(logged.objects);
-                self.log.upcoming_mut().put_back_added(unused);
-            }
-            self.sweeps.unsettled.push_back(logged);
-            if step.local.is_in_sync() {
-                self.replicate(step)?;
-            }
-            return Ok(SWEEP_INTERVAL);
-        }
-        // Only corruption can leave an entry without its object.
-        for (entry, key) in &entries {
-            let object = step.newest(key)?;
-            if object
-                .and_then(|it| it.expires_at_ms())
-                .is_none_or(|at| at > now_ms)
-            {
-                self.log.upcoming_mut().skip(entry);
-            }
-        }
-        Ok(match (time, self.log.upcoming().earliest_ms()) {
-            (Some(_), Some(at_ms)) if at_ms > now_ms => {
-                Duration::from_millis((at_ms - now_ms).min(SLEEP_MS_MAX))
-            }
-            _ => RETRY_INTERVAL,
-        })
-    }
-
-    /// Returns up to `limit` due index entries that no open update or lock blocks, each with its object's key.
-    fn due_entries(
-        &mut self,
-        step: &Step<'_>,
-        now_ms: u64,
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        loop {
-            let (upcoming, locks) = (self.log.upcoming(), self.log.locks());
-            let due = upcoming.due(now_ms);
-            let due = due.filter_map(|entry| Some((entry.clone(), parse_index_key(entry)?.1)));
-            let free =
-                due.filter(|(_, key)| !self.distribution.blocks_key(key) && !locks.is_held(key));
-            let entries: Vec<(Bytes, Bytes)> = free.take(limit).collect();
-            if entries.len() == limit || !upcoming.may_lack_due(now_ms) {
-                return Ok(entries);
-            }
-            self.log.upcoming_mut().read_page(step)?;
-        }
+        writer.log.upcoming_mut().read_page(step)?;
     }
 }

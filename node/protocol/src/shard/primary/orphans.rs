@@ -19,30 +19,30 @@ impl Primary {
         from: NodeId,
         submit: &Submit,
     ) -> Result<(), StoreError> {
-        if !step.local.assignment().has_follower(submit.copy) || !self.may_log(step) {
+        if !step.local.assignment().has_follower(submit.copy) || !self.writer.may_log(step) {
             // The follower will retry.
             return Ok(());
         }
-        let Some(progress) = self.streams.reconciled(submit.copy, submit.stream) else {
+        let streams = &mut self.writer.followers.streams;
+        let Some(progress) = streams.reconciled(submit.copy, submit.stream) else {
             // The submission is stale, or the follower will resubscribe after the next heartbeat (pulse).
             return Ok(());
         };
-        let (log, distribution) = (&mut self.log, &self.distribution);
         let mut reconciled = progress.repeat_results(&submit.orphans);
         let new = &submit.orphans[reconciled.len()..];
-        let new = self.reconciler.reconcile(step, log, new, distribution)?;
-        if !new.is_empty() {
-            self.expiry.on_reconciled();
-            self.sweeps.on_reconciled(step.now);
+        let (writer, locks) = (&mut self.writer, self.transactions.locks());
+        let new = self.reconciler.reconcile(step, writer, locks, new)?;
+        let streams = &mut writer.followers.streams;
+        if let Some(progress) = streams.reconciled(submit.copy, submit.stream) {
+            progress.on_reconciled(&new);
         }
-        progress.on_reconciled(&new);
-        self.queue_orphan(step.local, step.now, !new.is_empty());
+        self.after_reconciling(step, !new.is_empty());
         reconciled.extend(new);
         let response = Submitted {
             epoch: submit.epoch,
             stream: submit.stream,
             reconciled,
-            durable_on_all: self.tracker.durable_on_all(step.local),
+            durable_on_all: self.writer.followers.tracker().durable_on_all(step.local),
         };
         step.send(from, Message::Submitted(response));
         Ok(())
@@ -50,32 +50,23 @@ impl Primary {
 
     /// Reconciles the orphans that this replica acquired before it became primary.
     pub(super) fn reconcile_own(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
-        if step.local.orphans() == 0 || !self.may_log(step) {
+        if step.local.orphans() == 0 || !self.writer.may_log(step) {
             return Ok(());
         }
-        let on_all = self.tracker.durable_on_all(step.local);
-        let (log, distribution) = (&mut self.log, &self.distribution);
-        let progressed = self
-            .reconciler
-            .reconcile_own(step, log, on_all, distribution)?;
-        self.queue_orphan(step.local, step.now, progressed);
-        if progressed {
-            self.expiry.on_reconciled();
-            self.sweeps.on_reconciled(step.now);
-        }
+        let (writer, locks) = (&mut self.writer, self.transactions.locks());
+        let has_progressed = self.reconciler.reconcile_own(step, writer, locks)?;
+        self.after_reconciling(step, has_progressed);
         Ok(())
     }
 
-    /// Whether the primary may log records on its own initiative.
-    pub(super) fn may_log(&self, step: &Step<'_>) -> bool {
-        self.is_writable(step) && self.has_room(step.local)
-    }
-
-    /// Whether the primary has a lease, no hand-over is in progress, and an `in_sync` shard is able to commit.
-    pub(super) fn is_writable(&self, step: &Step<'_>) -> bool {
-        !self.hand_over.is_active()
-            && self.may_respond(step)
-            && !step.local.too_few_in_sync()
-            && self.transactions.check_readable().is_ok()
+    fn after_reconciling(&mut self, step: &Step<'_>, has_progressed: bool) {
+        if has_progressed {
+            self.writer.expiry.on_reconciled();
+            self.sweeps.on_reconciled(step.now);
+            self.transactions.end_orphan_turn(step.local);
+        }
+        if let Some(orphan) = self.reconciler.take_blocked() {
+            self.transactions.queue_orphan(step, orphan);
+        }
     }
 }

@@ -74,10 +74,8 @@ mod wishes;
 pub use append::log_conflict;
 pub use resolve::{fate_record, prepare_take};
 
-use super::distribution::Distribution;
-use super::locks::{Access, Wanted, id_lock};
-use super::log::Log;
-use super::object_expiry::delete_due;
+use super::locks::{Access, Locks, Wanted, id_lock};
+use super::writer::Writer;
 use crate::features;
 use crate::policy::ConflictPolicy;
 use crate::record::{Body, Record};
@@ -105,40 +103,50 @@ pub struct Reconciler {
     /// them.
     own: OrphanProgress,
     own_batch: u64,
-    /// The orphan that has just met a lock, and its keys.
-    pub blocked: Option<(LogPosition, Wanted)>,
+    blocked: Option<BlockedOrphan>,
+}
+
+/// An orphan that has just met a lock.
+#[derive(Debug)]
+pub struct BlockedOrphan {
+    pub position: LogPosition,
+    pub wanted: Wanted,
 }
 
 impl Reconciler {
+    pub fn take_blocked(&mut self) -> Option<BlockedOrphan> {
+        self.blocked.take()
+    }
+
     /// Reconciles a follower's orphans, up to the first one that must wait. The follower then retries.
     pub fn reconcile(
         &mut self,
         step: &mut Step<'_>,
-        log: &mut Log,
+        writer: &mut Writer,
+        locks: &Locks,
         orphans: &[Orphan],
-        distribution: &Distribution,
     ) -> Result<Vec<Reconciliation>, StoreError> {
         let mut reconciled = Vec::with_capacity(orphans.len());
         for orphan in orphans {
-            let result = self.reconcile_one(step, log, orphan, distribution)?;
+            let result = self.reconcile_one(step, writer, locks, orphan)?;
             let Some(result) = result else { break };
             reconciled.push(result);
         }
         Ok(reconciled)
     }
 
-    /// Reconciles the primary's own orphans, one page at a time so that client writes can run in between. `on_all` is
-    /// the position up to which all failover candidates have the log. Returns whether any orphan was reconciled.
+    /// Reconciles the primary's own orphans, one page at a time so that client writes can run in between. Returns
+    /// whether any orphan was reconciled.
     pub fn reconcile_own(
         &mut self,
         step: &mut Step<'_>,
-        log: &mut Log,
-        on_all: LogPosition,
-        distribution: &Distribution,
+        writer: &mut Writer,
+        locks: &Locks,
     ) -> Result<bool, StoreError> {
         if self.own.is_new() && !step.local.is_orphan_log_flushed() {
             return Ok(false);
         }
+        let on_all = writer.followers.tracker().durable_on_all(step.local);
         let is_due = self.own_batch <= step.local.persisted();
         step.local
             .drop_orphans(self.own.take_settled(on_all), step.out);
@@ -150,7 +158,7 @@ impl Reconciler {
         for orphan in
             &orphans.or_else(|error| step.ignore_if_damaged(error).map(|()| Vec::new()))?
         {
-            let result = self.reconcile_one(step, log, orphan, distribution)?;
+            let result = self.reconcile_one(step, writer, locks, orphan)?;
             let Some(result) = result else { break };
             reconciled.push(result);
         }
@@ -166,9 +174,9 @@ impl Reconciler {
     fn reconcile_one(
         &mut self,
         step: &mut Step<'_>,
-        log: &mut Log,
+        writer: &mut Writer,
+        locks: &Locks,
         orphan: &Orphan,
-        distribution: &Distribution,
     ) -> Result<Option<Reconciliation>, StoreError> {
         if self.pending_batch <= step.local.persisted() {
             self.pending_bytes = 0;
@@ -176,9 +184,9 @@ impl Reconciler {
         if self.pending_bytes >= GIVEN_BACK_BYTES_MAX {
             return Ok(None);
         }
-        let logged = log.sizes().total();
-        let result = self.decide_and_log(step, log, orphan, distribution);
-        self.pending_bytes += (log.sizes().total() - logged) as usize;
+        let logged = writer.log.sizes().total();
+        let result = self.decide_and_log(step, writer, locks, orphan);
+        self.pending_bytes += (writer.log.sizes().total() - logged) as usize;
         self.pending_batch = step.local.emitted();
         result.or_else(|error| step.ignore_if_damaged(error).map(|()| None))
     }
@@ -187,40 +195,40 @@ impl Reconciler {
     fn decide_and_log(
         &mut self,
         step: &mut Step<'_>,
-        log: &mut Log,
+        writer: &mut Writer,
+        locks: &Locks,
         orphan: &Orphan,
-        distribution: &Distribution,
     ) -> Result<Option<Reconciliation>, StoreError> {
         let record = decode_without_index(orphan);
         let keys = record.changes().iter().map(|it| &it.key);
-        if keys.clone().any(|key| log.locks().is_held(key)) {
+        if keys.clone().any(|key| locks.is_held(key)) {
             let wanted = Wanted::of_keys(keys.map(|key| (key, Access::Exclusive)));
-            self.blocked = Some((record.position, wanted));
+            let position = record.position;
+            self.blocked = Some(BlockedOrphan { position, wanted });
             return Ok(None);
         }
         // A part in doubt needs its id's dedup entry. An orphaned fence in that place would say that the part never ran.
         let is_in_doubt = record
             .request_id()
-            .is_some_and(|id| log.locks().is_held(&id_lock(id)));
-        if is_in_doubt || distribution.blocks_orphan(&record) {
+            .is_some_and(|id| locks.is_held(&id_lock(id)));
+        if is_in_doubt || writer.distribution().blocks_orphan(&record) {
             return Ok(None);
         }
         let (position, policy) = (record.position, policy_in_force(step));
         let (starts, end) = (step.local.epoch_starts(), step.local.position());
         let diverged_at = branch::divergence_point(&orphan.epoch_starts, position, starts, end);
         let is_indexing = matches!(record.body, Body::Request(_))
-            && !log.index_later_writes(step, diverged_at)?;
+            && !writer.log.index_later_writes(step, diverged_at)?;
         // An object that the orphan saw absent may have expired on its branch. The others are left alone, because the orphan
         // may renew them.
         let absent = record.changes().iter().filter(|it| it.before.is_none());
         let keys = absent.map(|change| &change.key);
-        let keys = keys.filter(|key| !distribution.blocks_key(key));
-        if !delete_due(step, log, keys)? {
+        if !writer.delete_due(step, locks, keys)? {
             return Ok(None);
         }
         let check = OrphanCheck {
             step,
-            log,
+            log: &writer.log,
             equivalents: &self.equivalents,
             policy,
             position,
@@ -237,7 +245,7 @@ impl Reconciler {
         {
             self.equivalents.insert(position, equivalent);
         }
-        let (kind, outcome_at) = append::log_decision(step, log, record, decision)?;
+        let (kind, outcome_at) = append::log_decision(step, &mut writer.log, record, decision)?;
         let reconciliation = Reconciliation {
             pair: position,
             kind,

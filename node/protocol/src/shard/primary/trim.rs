@@ -38,7 +38,7 @@ use super::compaction::Compactions;
 use super::dedup_expiry::DedupExpiry;
 use super::joining::Demotions;
 use super::log::Log;
-use super::log_holds::LogHolds;
+use super::log_holds::{HeldLog, LogHolds};
 use super::tracker::{LogNeeded, Tracker};
 use crate::policy::LogHold;
 use crate::shard::step::Step;
@@ -74,13 +74,17 @@ pub struct Trimming {
     /// The secondaries that lag by more log than is retained for them.
     demotions: Demotions,
     compactions: Compactions,
-    pub(super) holds: LogHolds,
+    holds: LogHolds,
 }
 
 impl Trimming {
     pub fn next_trim_at(&self) -> Instant {
         let poll = self.compactions.next_poll_at();
         poll.map_or(self.next_trim, |at| at.min(self.next_trim))
+    }
+
+    pub fn held_log(&self) -> HeldLog {
+        self.holds.report()
     }
 
     pub fn on_assignment(&mut self) {

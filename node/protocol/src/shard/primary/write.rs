@@ -13,6 +13,7 @@
 use super::compute::{CallResult, compute};
 use super::dedup_expiry::DedupExpiry;
 use super::distribution::{Distribution, Opening};
+use super::locks::Locks;
 use super::log::Log;
 use super::object_expiry::{delete_due, deletions_pending, set_expiry_times};
 use super::reconcile::{fate_record, prepare_take};
@@ -73,10 +74,12 @@ impl From<StoreError> for WriteError {
 pub fn run(
     step: &mut Step<'_>,
     parts: WriteParts<'_>,
+    locks: &Locks,
     write: Write,
 ) -> Result<Option<LoggedResponse>, StoreError> {
     let caller = write.caller;
-    check_and_log(step, parts, write).or_else(|error| on_error(step, caller, error).map(|()| None))
+    check_and_log(step, parts, locks, write)
+        .or_else(|error| on_error(step, caller, error).map(|()| None))
 }
 
 /// The result of the checks that precede the execution of a write.
@@ -123,6 +126,7 @@ pub fn refuse(caller: Caller, failure: Failure, out: &mut Vec<Effect>) {
 fn check_and_log(
     step: &mut Step<'_>,
     mut parts: WriteParts<'_>,
+    locks: &Locks,
     mut write: Write,
 ) -> Result<Option<LoggedResponse>, WriteError> {
     let (id, is_first) = (write.request.id, is_first_attempt(&write.request));
@@ -145,7 +149,7 @@ fn check_and_log(
     set_expiry_times(step.context, &mut write.request)?;
     let keys = write.request.keys();
     let keys = keys.filter(|key| !parts.distribution.blocks_key(key));
-    if !delete_due(step, parts.log, keys)? {
+    if !delete_due(step, parts.log, locks, keys)? {
         return Err(deletions_pending().into());
     }
     prepare_take(step, &mut write.request)?

@@ -1,11 +1,12 @@
 //! Decides whether a request may wait for its locks, and whether it may share them when its turn comes.
 
-use super::{OUTBOX_MAX, Owner};
+use super::{Owner, Transactions};
 use crate::request::Op;
 use crate::shard::local::LocalReplica;
 use crate::shard::primary::locks::{Access, Ticket, Wanted, has_room_to_add};
 use crate::shard::primary::object_expiry::{deletion_time, is_due};
-use crate::shard::primary::{Primary, pending_bytes};
+use crate::shard::primary::pending_bytes;
+use crate::shard::primary::writer::Writer;
 use crate::shard::step::Step;
 use crate::time::{Duration, Instant};
 use bytes::Bytes;
@@ -34,23 +35,25 @@ pub fn too_many_waiting() -> Failure {
     Failure::no(Reason::Overloaded, why)
 }
 
-impl Primary {
+impl Transactions {
     /// Whether the limits allow one more transaction, part or waiting request. Records are admitted without regard to this
     /// memory, because only records free it.
     ///
     /// Within the share for `wait`, the shard's pending writes count like those of another shard. So large writes cannot take
     /// all of the room for waiting. The limits only refuse requests before they have an effect, so no invariant depends on them.
-    pub(super) fn has_room_to_wait(&self, local: &LocalReplica, wait: Wait) -> bool {
+    pub(super) fn has_room_to_wait(
+        &self,
+        local: &LocalReplica,
+        writer: &Writer,
+        wait: Wait,
+    ) -> bool {
         let share = |limit: usize| limit / 4 * wait as usize;
-        let state = &self.transactions;
-        let waiting = self.log.locks().len() + state.barriers.len();
-        let (writes, transactions) = (self.pending_bytes(), self.transaction_bytes());
-        let (others, limit) = (
-            self.other_pending_bytes,
-            local.settings().steps.pending_bytes,
-        );
-        waiting.max(state.attempts.callers()) < share(LOCK_REQUESTS_MAX)
-            && state.outbox.len() < OUTBOX_MAX
+        let waiting = self.locks.len() + self.barriers.len();
+        let (writes, transactions) = (writer.pending_bytes(), self.bytes());
+        let others = writer.other_pending_bytes;
+        let limit = local.settings().steps.pending_bytes;
+        waiting.max(self.attempts.callers()) < share(LOCK_REQUESTS_MAX)
+            && self.outbox.has_room()
             && pending_bytes::has_room(writes + transactions, others, limit)
             && pending_bytes::has_room(transactions, writes + others, share(limit))
     }
@@ -58,20 +61,20 @@ impl Primary {
     /// Whether there is room for the request, and its turn will probably come well before its deadline.
     pub(super) fn may_queue(
         &self,
-        local: &LocalReplica,
-        now: Instant,
+        step: &Step<'_>,
+        writer: &Writer,
         wanted: &Wanted,
         deadline: Option<Instant>,
     ) -> bool {
-        let (requests, wait) = self.log.locks().contention(wanted);
+        let (requests, wait) = self.locks.contention(wanted);
         let is_contended = requests >= CONTENDED_REQUESTS;
-        let is_late = deadline.is_some_and(|at| lacks_time(wait, at.since(now)));
+        let is_late = deadline.is_some_and(|at| lacks_time(wait, at.since(step.now)));
         !(is_contended && is_late)
-            && self.has_room_to_wait(local, self.kind_of_wait(wanted, is_contended))
+            && self.has_room_to_wait(step.local, writer, self.kind_of_wait(wanted, is_contended))
     }
 
     pub(super) fn kind_of_wait(&self, wanted: &Wanted, is_contended: bool) -> Wait {
-        match self.log.locks().meets_stuck_holder(wanted) {
+        match self.locks.meets_stuck_holder(wanted) {
             true => Wait::FailedShard,
             false if is_contended => Wait::ContendedKey,
             false => Wait::Brief,
@@ -80,7 +83,7 @@ impl Primary {
 
     /// Whether the request would probably time out during its turn, and so block others in vain.
     pub(super) fn is_turn_wasted(&self, now: Instant, ticket: Ticket, deadline: Instant) -> bool {
-        lacks_time(self.log.locks().cost_of_turn(ticket), deadline.since(now))
+        lacks_time(self.locks.cost_of_turn(ticket), deadline.since(now))
     }
 
     /// Returns the keys that the request cannot share in their present state: due objects, which must be deleted first, and
@@ -88,14 +91,15 @@ impl Primary {
     pub(super) fn unsharable_keys(
         &self,
         step: &Step<'_>,
+        writer: &Writer,
         wanted: &Wanted,
         ops: &[Op],
     ) -> Vec<Bytes> {
-        let may_expire = self.log.upcoming().earliest_ms();
+        let may_expire = writer.log.upcoming().earliest_ms();
         let time = may_expire
             .and_then(|at| deletion_time(step.local, step.context).filter(|it| it.has_reached(at)));
         let is_unsharable = |(key, access): &&(Bytes, Access)| {
-            let time = time.filter(|_| *access == Access::Add || self.log.locks().is_held(key));
+            let time = time.filter(|_| *access == Access::Add || self.locks.is_held(key));
             if *access == Access::Exclusive || (*access == Access::Shared && time.is_none()) {
                 return false;
             }
@@ -115,17 +119,21 @@ impl Primary {
     }
 
     /// Makes a waiting request want its unsharable keys exclusively. Returns whether it had any.
-    pub(super) fn upgrade_locks(&mut self, step: &Step<'_>, ticket: Ticket) -> bool {
-        let state = &self.transactions;
-        let ops = match &state.owners[&ticket] {
+    pub(super) fn upgrade_locks(
+        &mut self,
+        step: &Step<'_>,
+        writer: &Writer,
+        ticket: Ticket,
+    ) -> bool {
+        let ops = match &self.owners[&ticket] {
             Owner::Write(write) => &write.request.ops[..],
-            Owner::Attempt(number) => &state.attempts.get(*number).own_part().ops,
-            Owner::Part(attempt) => &state.parts.get(*attempt).request.ops,
+            Owner::Attempt(number) => &self.attempts.get(*number).own_part().ops,
+            Owner::Part(attempt) => &self.parts.get(*attempt).request.ops,
             Owner::Read(_) | Owner::Orphan => &[],
         };
-        let keys = self.unsharable_keys(step, self.log.locks().wanted(ticket), ops);
+        let keys = self.unsharable_keys(step, writer, self.locks.wanted(ticket), ops);
         for key in &keys {
-            self.log.locks_mut().upgrade(ticket, key);
+            self.locks.upgrade(ticket, key);
         }
         !keys.is_empty()
     }

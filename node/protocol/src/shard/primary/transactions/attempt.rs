@@ -7,6 +7,7 @@
 //!
 //! An attempt can be abandoned in any phase. Its transaction then fails, or continues in a new attempt with a new id.
 
+use super::outbox::Peer;
 use super::retry::Retry;
 use crate::features::Feature;
 use crate::outcome::{FailedOp, Outcome};
@@ -71,6 +72,15 @@ pub enum Phase {
     Releasing,
     /// Every participant has voted, and the attempt waits for its record.
     Complete,
+}
+
+/// A shard of the attempt other than the coordinator.
+#[derive(Clone, Copy)]
+pub struct Participant {
+    /// The place of its part in the plan.
+    pub at: usize,
+    pub peer: Peer,
+    pub progress: Progress,
 }
 
 /// The reasons for which the transaction's earlier attempts were abandoned.
@@ -241,9 +251,9 @@ impl Attempt {
     pub fn needed_shards(&self) -> impl Iterator<Item = u32> {
         let open = self
             .participants()
-            .filter(|it| it.2 == Progress::NotAsked || self.awaits(it.2));
+            .filter(|it| it.progress == Progress::NotAsked || self.awaits(it.progress));
         let own = (!self.reads_only).then_some(self.id.coordinator);
-        open.map(|(_, (shard, _), _)| shard).chain(own)
+        open.map(|it| it.peer.shard).chain(own)
     }
 
     fn awaits(&self, progress: Progress) -> bool {
@@ -262,10 +272,16 @@ impl Attempt {
             .flatten()
     }
 
-    /// Returns each participant's place in the plan, its address and its progress.
-    pub fn participants(&self) -> impl Iterator<Item = (usize, (u32, AttemptId), Progress)> {
+    pub fn participants(&self) -> impl Iterator<Item = Participant> {
         let places = (0..self.progress.len()).filter(|at| *at != self.own);
-        places.map(|at| (at, (self.plan.parts[at].index, self.id), self.progress[at]))
+        places.map(|at| {
+            let (shard, attempt) = (self.plan.parts[at].index, self.id);
+            Participant {
+                at,
+                peer: Peer { shard, attempt },
+                progress: self.progress[at],
+            }
+        })
     }
 
     pub fn prepare(&self, context: &Context<'_>, at: usize) -> Kind {
@@ -284,8 +300,10 @@ impl Attempt {
 
     /// Returns the size of the parts whose votes are outstanding.
     pub fn asked_bytes(&self) -> usize {
-        let asked = self.participants().filter(|it| it.2 == Progress::Asked);
-        asked.map(|it| self.plan.parts[it.0].request.size()).sum()
+        let asked = self
+            .participants()
+            .filter(|it| it.progress == Progress::Asked);
+        asked.map(|it| self.plan.parts[it.at].request.size()).sum()
     }
 
     /// Returns the index of a shard for which the attempt waits.

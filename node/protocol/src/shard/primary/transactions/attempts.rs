@@ -67,7 +67,8 @@ impl Attempts {
 
     pub fn create(
         &mut self,
-        (coordinator, epoch): (u32, Epoch),
+        coordinator: u32,
+        epoch: Epoch,
         plan: Plan,
         callers: Callers,
         setbacks: Setbacks,

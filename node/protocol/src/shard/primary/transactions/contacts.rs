@@ -9,15 +9,15 @@
 //! number of probes grows with the transactions, and not with the pairs of shards. No invariant but progress depends on this
 //! file.
 
-use super::{Outgoing, SWEEP_EVERY};
+use super::SWEEP_EVERY;
+use super::outbox::Peer;
 use crate::features::Feature;
 use crate::shard::local::LocalReplica;
-use crate::shard::primary::Primary;
+use crate::shard::primary::writer::Writer;
 use crate::shard::step::Step;
 use crate::time::{Duration, Instant};
 use crate::transaction::{AttemptId, Kind, Route, TransactionMessage};
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::LogPosition;
 
 // These times are in heartbeat intervals.
 const PROBE_EVERY: u64 = 2;
@@ -44,6 +44,13 @@ struct Contact {
     is_in_use: bool,
 }
 
+/// The purpose of a message that has arrived.
+pub enum Arrival {
+    Probe,
+    ProbeResponse,
+    Transaction,
+}
+
 impl Contacts {
     /// Whether the shard has been silent for `factor` times the usual timeout.
     pub fn is_silent(&self, local: &LocalReplica, shard: u32, factor: u64) -> bool {
@@ -54,73 +61,62 @@ impl Contacts {
     pub fn route(&self, shard: u32) -> Route {
         self.0.get(&shard).map_or(Route::Direct, |it| it.route)
     }
-}
 
-impl Primary {
-    /// Learns from the message's route. Returns true if the message was a probe or the response to one, and is handled.
-    pub(super) fn on_contact(
-        &mut self,
-        local: &LocalReplica,
-        now: Instant,
-        message: &TransactionMessage,
-    ) -> bool {
+    /// Learns from the message's route.
+    pub fn on_message(&mut self, step: &Step<'_>, message: &TransactionMessage) -> Arrival {
         let (is_probe, back) = (
             message.attempt.number == PROBE_NUMBER,
             message.route.reversed(),
         );
         if !is_probe && back == Route::Direct {
-            if let Some(contact) = self.transactions.contacts.0.get_mut(&message.from) {
+            if let Some(contact) = self.0.get_mut(&message.from) {
                 contact.is_in_use = true;
             }
-            return false;
+            return Arrival::Transaction;
         }
-        let contact = self
-            .transactions
-            .contacts
-            .0
-            .entry(message.from)
-            .or_default();
+        let contact = self.0.entry(message.from).or_default();
         match message.kind {
-            Kind::Release { .. } if is_probe => {
-                let response = Outgoing::ProbeResponse(message.attempt, back);
-                self.transactions.after_commit(local, response);
-                return true;
-            }
+            Kind::Release { .. } if is_probe => return Arrival::Probe,
             _ if back == Route::Direct => {
-                contact.direct_until = now + local.interval().scale(SILENT_AFTER, 1);
+                contact.direct_until = step.now + step.interval().scale(SILENT_AFTER, 1);
                 contact.route = back;
             }
-            _ if now >= contact.direct_until => contact.route = back,
+            _ if step.now >= contact.direct_until => contact.route = back,
             _ => {}
         }
-        match is_probe {
-            true => contact.silence = Duration::ZERO,
-            false => contact.is_in_use = true,
+        if is_probe {
+            contact.silence = Duration::ZERO;
+            return Arrival::ProbeResponse;
         }
-        is_probe
+        contact.is_in_use = true;
+        Arrival::Transaction
     }
 
-    /// Probes the overdue shards, and those that are reached through a relay. This shard is silent while it cannot log.
-    pub(super) fn sweep_contacts(&mut self, step: &mut Step<'_>) {
-        let (may_log, epoch) = (self.may_log(step), self.epoch());
-        let has_lease = self.may_respond(step);
-        let state = &mut self.transactions;
-        let Some(own) = state.layout.map(|it| it.index(step.shard())) else {
-            return;
+    /// Returns the probes to send: to the overdue shards, and to those that are reached through a relay. This shard, with the
+    /// index `own`, is silent while it cannot log.
+    pub fn sweep(
+        &mut self,
+        step: &Step<'_>,
+        writer: &Writer,
+        own: u32,
+        mut overdue: BTreeSet<u32>,
+    ) -> Vec<(Peer, Route)> {
+        let (may_log, has_lease) = (writer.may_log(step), writer.authority.may_respond(step));
+        let attempt = AttemptId {
+            coordinator: own,
+            epoch: writer.log.epoch(),
+            number: PROBE_NUMBER,
         };
-        let mut overdue = BTreeSet::from_iter(state.attempts.overdue_shards());
-        overdue.extend(state.parts.overdue_shards());
-        overdue.extend(state.decisions.overdue_shards());
         overdue.insert(own);
         for shard in &overdue {
-            let contact = state.contacts.0.entry(*shard).or_default();
+            let contact = self.0.entry(*shard).or_default();
             contact.silence = match *shard == own && may_log {
                 true => Duration::ZERO,
                 false => contact.silence + SWEEP_EVERY.min(step.interval()),
             };
         }
         let mut probes = Vec::new();
-        for (&shard, contact) in &mut state.contacts.0 {
+        for (&shard, contact) in &mut self.0 {
             let is_needed =
                 overdue.contains(&shard) || (contact.route != Route::Direct && contact.is_in_use);
             if shard == own || !has_lease || !is_needed || step.now < contact.next_probe {
@@ -128,24 +124,15 @@ impl Primary {
             }
             contact.next_probe = step.now + step.interval().scale(PROBE_EVERY, 1);
             contact.is_in_use = false;
-            probes.push((shard, Route::Direct));
+            let to = Peer { shard, attempt };
+            probes.push((to, Route::Direct));
             if contact.silence >= step.interval().scale(TRY_RELAYS_AFTER, 1)
                 && step.stored.may_use(Feature::Ledgers)
             {
                 contact.probes += 1;
-                probes.push((shard, Route::ViaAny(contact.probes + own as usize)));
+                probes.push((to, Route::ViaAny(contact.probes + own as usize)));
             }
         }
-        let attempt = AttemptId {
-            coordinator: own,
-            epoch,
-            number: PROBE_NUMBER,
-        };
-        for (shard, route) in probes {
-            let probe = Kind::Release {
-                receipt: LogPosition::ZERO,
-            };
-            state.send_on(step, route, (shard, attempt), probe);
-        }
+        probes
     }
 }

@@ -1,6 +1,7 @@
 //! Logs the coordinator's record for an attempt that has all its votes.
 
-use super::attempt::{Attempt, Callers, Phase, Progress};
+use super::Transactions;
+use super::attempt::{Attempt, Callers, Participant, Phase, Progress};
 use crate::evaluate::{Written, perform};
 use crate::outcome::Outcome;
 use crate::record::Body;
@@ -8,22 +9,24 @@ use crate::request::Op;
 use crate::shard::effect::Write;
 use crate::shard::local::disk_space::reject_if_no_space;
 use crate::shard::local::storage_failure;
-use crate::shard::primary::Primary;
-use crate::shard::primary::responses::{LoggedResponse, ReplyTo};
+use crate::shard::primary::responses::LoggedResponse;
 use crate::shard::primary::write::{explain_failed_bound, new_response, refuse};
+use crate::shard::primary::writer::Writer;
 use crate::shard::step::Step;
 use crate::store::StoreError;
-use crate::transaction::{
-    AttemptId, Certainty, Decision, Kind, RecordRole, is_transaction_key, writes,
-};
+use crate::transaction::{Certainty, Decision, Kind, RecordRole, is_transaction_key, writes};
 use crate::ttl::is_index_key;
 use understudy_proto::RequestId;
 use understudy_proto::failure::Failure;
 
-impl Primary {
+impl Transactions {
     /// Logs the outcome of the oldest attempt that has all its votes, unless the request must not run any more.
-    pub(super) fn decide_next(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
-        let Some(mut attempt) = self.transactions.attempts.take_complete() else {
+    pub(super) fn decide_next(
+        &mut self,
+        step: &mut Step<'_>,
+        writer: &mut Writer,
+    ) -> Result<(), StoreError> {
+        let Some(mut attempt) = self.attempts.take_complete() else {
             return Ok(());
         };
         assert_eq!(
@@ -37,7 +40,7 @@ impl Primary {
         let mut writes = std::mem::take(writes);
         writes.sort_by_key(|write| write.deadline);
         let write = writes.pop().expect("an attempt has a caller");
-        let is_logged = self.decide(step, &mut attempt, &write);
+        let is_logged = self.decide(step, writer, &mut attempt, &write);
         match is_logged {
             Ok(true) => self.close(step.local, &mut attempt),
             Ok(false) | Err(_) => self.abandon(step, &mut attempt),
@@ -46,7 +49,7 @@ impl Primary {
         let mut result = is_logged.map(drop);
         for write in writes {
             match &result {
-                Ok(()) => result = self.submit_write(step, write),
+                Ok(()) => result = self.submit_write(step, writer, write),
                 Err(error) => refuse(write.caller, storage_failure(error), step.out),
             }
         }
@@ -57,21 +60,18 @@ impl Primary {
     fn decide(
         &mut self,
         step: &mut Step<'_>,
+        writer: &mut Writer,
         attempt: &mut Attempt,
         write: &Write,
     ) -> Result<bool, StoreError> {
-        if !self.admit(step, write)? {
+        if !writer.admit(step, write)? {
             return Ok(false);
         }
-        let logged = self.log_outcome(step, attempt);
+        let logged = self.log_outcome(step, writer, attempt);
         let (failure, result) = match logged {
-            Ok(Ok(LoggedResponse {
-                batch,
-                response: answer,
-            })) => {
-                self.expiry.on_decided(write.request.id);
-                let reply_to = ReplyTo::for_write(write);
-                self.responses.push(step.local, reply_to, batch, answer);
+            Ok(Ok(logged)) => {
+                writer.expiry.on_decided(write.request.id);
+                writer.queue_response(step.local, write, logged);
                 return Ok(true);
             }
             Ok(Err(failure)) => (failure, Ok(false)),
@@ -85,16 +85,17 @@ impl Primary {
     fn log_outcome(
         &mut self,
         step: &mut Step<'_>,
+        writer: &mut Writer,
         attempt: &mut Attempt,
     ) -> Result<Result<LoggedResponse, Failure>, StoreError> {
         let mut own = attempt.own_part().clone();
-        let slot = self.transactions.slots.lowest_free();
+        let slot = self.slots.lowest_free();
         let mut decision = decision_of(attempt, own.id);
         if let Some(decision) = &decision {
             let (key, value) = (slot.key(), decision.encode());
             own.ops.push(Op::Put { key, value });
         }
-        let position = self.log.next_position(step.local);
+        let position = writer.log.next_position(step.local);
         let (mut body, mut written) =
             perform(own, position, |key| match is_transaction_key(key) {
                 true => Ok(None),
@@ -123,16 +124,17 @@ impl Primary {
             position.epoch,
             Body::Request(Box::new(body)),
         );
-        let batch = self.log.append(step, record, written);
-        for (at, to, progress) in attempt.participants() {
+        let batch = writer.log.append(step, record, written);
+        for Participant { at, peer, progress } in attempt.participants() {
             let applies = decision.is_some() && writes(&attempt.plan.parts[at].request.ops);
             if !applies && progress != Progress::Released {
                 let abort = Kind::Abort(Certainty::Known);
-                self.transactions.send_committed(step.local, to, abort);
+                self.outbox.send_committed(step.local, peer, abort);
             }
         }
         if let Some(decision) = decision {
-            self.on_decided(step, slot, decision);
+            self.slots.mark_used(slot);
+            self.decisions.add(step, &mut self.outbox, slot, decision);
         }
         Ok(Ok(LoggedResponse { batch, response }))
     }
@@ -140,13 +142,13 @@ impl Primary {
 
 /// Returns the decision to store if the attempt commits, or `None` if no participant writes.
 fn decision_of(attempt: &Attempt, request: RequestId) -> Option<Decision> {
-    let writer = |(at, (index, _), progress): (usize, (u32, AttemptId), Progress)| match progress {
+    let receipt_of_writer = |Participant { at, peer, progress }| match progress {
         Progress::Locked(receipt) if writes(&attempt.plan.parts[at].request.ops) => {
-            Some((index, receipt))
+            Some((peer.shard, receipt))
         }
         _ => None,
     };
-    let writers = Vec::from_iter(attempt.participants().filter_map(writer));
+    let writers = Vec::from_iter(attempt.participants().filter_map(receipt_of_writer));
     (!writers.is_empty()).then_some(Decision {
         attempt: attempt.id,
         request,

@@ -1,12 +1,14 @@
 //! The coordinator's committed attempts: it tells the participants, responds to their questions, and deletes each decision
 //! when all participants have applied their parts. A decision never expires by age.
 
+use super::outbox::{Outbox, Peer};
 use super::retry::Retry;
+use super::slots::Slots;
 use crate::features::Feature;
 use crate::request::Op;
 use crate::shard::local::LocalReplica;
-use crate::shard::primary::Primary;
 use crate::shard::primary::own_records::log_internal;
+use crate::shard::primary::writer::Writer;
 use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::transaction::{AttemptId, Certainty, Commit, Decision, Kind, Slot};
@@ -34,18 +36,18 @@ struct Open {
 }
 
 impl Open {
-    fn commits(&self, local: &LocalReplica) -> impl Iterator<Item = ((u32, AttemptId), Kind)> {
+    fn commits(&self, local: &LocalReplica) -> impl Iterator<Item = (Peer, Kind)> {
         let (attempt, request) = (self.decision.attempt, self.decision.request);
         let writers = self.decision.writers.iter();
         let is_doubtful = local.predates_forced_promotion(attempt.epoch);
-        writers.map(move |&(to, receipt)| {
+        writers.map(move |&(shard, receipt)| {
             let commit = Kind::Commit(Commit {
                 request,
                 receipt,
                 is_doubtful,
                 fingerprint: self.fingerprint,
             });
-            ((to, attempt), commit)
+            (Peer { shard, attempt }, commit)
         })
     }
 }
@@ -60,24 +62,23 @@ impl Decisions {
         overdue.flat_map(|it| &it.decision.writers).map(|it| it.0)
     }
 
-    pub fn on_done(&mut self, (from, attempt): (u32, AttemptId)) {
+    pub fn on_done(&mut self, Peer { shard, attempt }: Peer) {
         let Some(open) = self.open.get_mut(&attempt) else {
             return;
         };
-        open.decision.writers.retain(|(index, _)| *index != from);
+        open.decision.writers.retain(|(index, _)| *index != shard);
         if open.decision.writers.is_empty() {
             self.done.push(open.slot);
             self.open.remove(&attempt);
         }
     }
-}
 
-impl Primary {
     /// Adds a decision that an earlier primary logged at `position`.
-    pub(super) fn resume_decision(
+    pub fn resume(
         &mut self,
         step: &Step<'_>,
-        (slot, position): (Slot, LogPosition),
+        slot: Slot,
+        position: LogPosition,
         decision: Decision,
     ) {
         let needs_fingerprint = step.local.predates_forced_promotion(decision.attempt.epoch)
@@ -92,13 +93,11 @@ impl Primary {
             fingerprint: entry.map(|(_, it)| it.fingerprint),
             retry: Retry::default(),
         };
-        let decisions = &mut self.transactions.decisions;
-        decisions.open.insert(open.decision.attempt, open);
+        self.open.insert(open.decision.attempt, open);
     }
 
     /// Adds the decision that was just logged.
-    pub(super) fn on_decided(&mut self, step: &Step<'_>, slot: Slot, decision: Decision) {
-        let state = &mut self.transactions;
+    pub fn add(&mut self, step: &Step<'_>, outbox: &mut Outbox, slot: Slot, decision: Decision) {
         let open = Open {
             slot,
             decision,
@@ -107,37 +106,38 @@ impl Primary {
             retry: Retry::after_sending(step.now, step.interval(), 0),
         };
         for (to, commit) in open.commits(step.local) {
-            state.send_committed(step.local, to, commit);
+            outbox.send_committed(step.local, to, commit);
         }
-        state.slots.mark_used(slot);
-        state.decisions.open.insert(open.decision.attempt, open);
+        self.open.insert(open.decision.attempt, open);
     }
 
-    /// Tells a participant the result of an attempt that is not running here.
-    pub(super) fn tell_result(&mut self, local: &LocalReplica, to: (u32, AttemptId)) {
-        let attempt = to.1;
-        if attempt.epoch > self.epoch() {
-            return;
-        }
-        let open = self.transactions.decisions.open.get(&attempt);
+    /// Returns the message that tells a participant the result of an attempt that is not running here.
+    pub fn result_for(&self, local: &LocalReplica, to: Peer) -> Kind {
+        let attempt = to.attempt;
+        let open = self.open.get(&attempt);
         let commit = open.and_then(|open| open.commits(local).find(|(other, _)| *other == to));
-        let kind = match commit {
+        match commit {
             Some((_, commit)) => commit,
             None if local.predates_forced_promotion(attempt.epoch) => {
                 Kind::Abort(Certainty::Doubtful)
             }
             None => Kind::Abort(Certainty::Presumed),
-        };
-        self.transactions.send_committed(local, to, kind);
+        }
     }
 
     /// Repeats the unanswered commits, and deletes the decisions that are done.
-    pub(super) fn sweep_decisions(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
-        if !self.may_respond(step) {
+    pub fn sweep(
+        &mut self,
+        step: &mut Step<'_>,
+        writer: &mut Writer,
+        outbox: &Outbox,
+        slots: &mut Slots,
+    ) -> Result<(), StoreError> {
+        if !writer.authority.may_respond(step) {
             return Ok(());
         }
         let mut repeated = Vec::new();
-        for open in self.transactions.decisions.open.values_mut() {
+        for open in self.open.values_mut() {
             if step.local.is_settled(0, open.position)
                 && open.retry.take_due(step.now, step.interval(), 0)
             {
@@ -145,20 +145,19 @@ impl Primary {
             }
         }
         for (to, commit) in repeated {
-            self.transactions.send(step, to, commit);
+            outbox.send(step, to, commit);
         }
-        while !self.transactions.decisions.done.is_empty() && self.may_log(step) {
-            let state = &mut self.transactions;
-            let done = &mut state.decisions.done;
+        while !self.done.is_empty() && writer.may_log(step) {
+            let done = &mut self.done;
             let from = done.len().saturating_sub(OPS_PER_REQUEST_MAX);
             let ops = done[from..].iter().map(|it| Op::Delete { key: it.key() });
-            if log_internal(step, &mut self.log, ops.collect())?.is_err() {
+            if log_internal(step, &mut writer.log, ops.collect())?.is_err() {
                 break;
             }
             for slot in done.drain(from..) {
-                state.slots.mark_free(slot);
+                slots.mark_free(slot);
             }
-            self.replicate(step)?;
+            writer.replicate(step)?;
         }
         Ok(())
     }

@@ -12,8 +12,8 @@
 //!
 //! `coordinator`, `votes`, `attempt` and `attempts` have step 1 of the coordinator, `decide` step 2, and `decisions` step 4.
 //! `participant` and `part` have the other side, and `doubt` its work after a forced promotion. `waiting` queues requests to
-//! a single shard behind the locks, `admission` limits the queues, and `contacts` detects failed shards and links. This file
-//! dispatches the events, and holds back messages until the log is committed.
+//! a single shard behind the locks, `admission` limits the queues, and `contacts` detects failed shards and links. `outbox`
+//! holds back messages until the log is committed. This file dispatches the events.
 //!
 //! # Why the invariants hold
 //!
@@ -73,6 +73,7 @@ mod decisions;
 mod doubt;
 #[cfg(feature = "mutants")]
 mod mutants;
+mod outbox;
 mod part;
 mod participant;
 mod retry;
@@ -80,36 +81,30 @@ mod slots;
 mod votes;
 mod waiting;
 
-use super::Primary;
-use super::locks::{Ticket, Wanted};
+use super::locks::{Locks, Ticket, Wanted};
+use super::writer::Writer;
 use crate::features::TRANSACTIONS;
 use crate::fence::is_fence;
 use crate::request::Request;
-use crate::shard::effect::{Context, Effect, Read, Write};
+use crate::shard::effect::{Context, Read, Write};
 use crate::shard::local::LocalReplica;
-use crate::shard::message::Message;
 use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::{Duration, Instant};
-use crate::transaction::{
-    AttemptId, Kind, Layout, Route, Slot, Stored, TRANSACTION_PREFIX, TransactionMessage,
-};
+use crate::transaction::{AttemptId, Kind, Slot, Stored, TRANSACTION_PREFIX, TransactionMessage};
 use attempts::Attempts;
-use contacts::Contacts;
+use contacts::Arrival;
 use decisions::Decisions;
+use outbox::{Outbox, Outgoing, Peer};
 use part::Parts;
 use slots::Slots;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::limits::LOCK_REQUESTS_MAX;
 use understudy_proto::{LogPosition, RequestId};
 use waiting::{Barriers, OrphanTurn};
 
 /// The longest interval between two checks of deadlines and unanswered messages.
 const SWEEP_EVERY: Duration = Duration::from_millis(50);
-
-/// Beyond this length of the outbox, incoming messages are dropped. Their senders repeat them.
-const OUTBOX_MAX: usize = 4 * LOCK_REQUESTS_MAX;
 
 /// A primary's transactions across shards, for the status and the metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -124,10 +119,8 @@ pub struct TransactionReport {
 
 #[derive(Debug, Default)]
 pub struct Transactions {
-    /// The namespace's shards, once the node's tables have shown them.
-    layout: Option<Layout>,
-    /// Whether this damaged primary could not read its intents and decisions, and so does not know its locks.
-    is_unreadable: bool,
+    /// The keys that no new record may change, because a transaction depends on them.
+    locks: Locks,
     /// The owner of each ticket that is not in the outbox.
     owners: BTreeMap<Ticket, Owner>,
     attempts: Attempts,
@@ -136,9 +129,7 @@ pub struct Transactions {
     slots: Slots,
     barriers: Barriers,
     orphan: Option<OrphanTurn>,
-    contacts: Contacts,
-    /// What waits for the log to be committed, each with the batch and the position to wait for.
-    outbox: VecDeque<(u64, LogPosition, Outgoing)>,
+    outbox: Outbox,
     next_sweep: Instant,
 }
 
@@ -153,87 +144,15 @@ enum Owner {
     Orphan,
 }
 
-#[derive(Debug)]
-enum Outgoing {
-    Message {
-        to: u32,
-        attempt: AttemptId,
-        kind: Kind,
-    },
-    /// A vote. The part is evaluated when the vote leaves, so that its results take no memory meanwhile.
-    Vote(AttemptId, Ticket),
-    /// The response to a read, and the locks that the read holds until then.
-    Read(Read, Option<Ticket>),
-    ProbeResponse(AttemptId, Route),
-}
-
 impl Transactions {
-    fn layout(&self, local: &LocalReplica, context: &Context<'_>) -> Option<Layout> {
-        let known = self.layout;
-        known.or_else(|| context.clients.layout(local.shard()))
-    }
-
-    /// Like `layout`, and keeps the result for the messages that follow.
-    fn learn_layout(&mut self, step: &Step<'_>) -> Option<Layout> {
-        self.layout = self.layout(step.local, step.context);
-        self.layout
-    }
-
-    /// Sends a message at once.
-    fn send(&self, step: &mut Step<'_>, to: (u32, AttemptId), kind: Kind) {
-        self.send_on(step, self.contacts.route(to.0), to, kind);
-    }
-
-    fn send_on(
-        &self,
-        step: &mut Step<'_>,
-        route: Route,
-        (to, attempt): (u32, AttemptId),
-        kind: Kind,
-    ) {
-        let Some(layout) = self.layout(step.local, step.context) else {
-            return;
-        };
-        let message = TransactionMessage {
-            from: layout.index(step.shard()),
-            attempt,
-            time_ms: step.local.record_time(step.context),
-            kind,
-            route,
-        };
-        step.out.push(Effect::SendToShard {
-            shard: layout.shard(to),
-            message: Message::Transaction(Box::new(message)),
-        });
-    }
-
-    /// Sends a message once the log so far is committed.
-    fn send_committed(
-        &mut self,
-        local: &LocalReplica,
-        (to, attempt): (u32, AttemptId),
-        kind: Kind,
-    ) {
-        self.after_commit(local, Outgoing::Message { to, attempt, kind });
-    }
-
-    fn after_commit(&mut self, local: &LocalReplica, outgoing: Outgoing) {
-        let entry = (local.last_log_batch(), local.position(), outgoing);
-        self.outbox.push_back(entry);
-    }
-
-    fn next_committed(&mut self, local: &LocalReplica) -> Option<Outgoing> {
-        let (batch, position, _) = self.outbox.front()?;
-        if !local.is_settled(*batch, *position) {
-            return None;
-        }
-        self.outbox.pop_front().map(|(_, _, outgoing)| outgoing)
+    pub fn locks(&self) -> &Locks {
+        &self.locks
     }
 
     /// Refuses a fence or a function call under the id of a part in this shard. Other requests wait for the lock on the id.
     /// Another dedup entry would hide from a later lookup that the part has run.
     #[inline]
-    pub fn check_id_is_free(&self, request: &Request) -> Result<(), Failure> {
+    fn check_id_is_free(&self, request: &Request) -> Result<(), Failure> {
         let reason = match request.call {
             Some(_) => Reason::Starting,
             None if is_fence(request) => Reason::NotAllowed,
@@ -246,122 +165,112 @@ impl Transactions {
         }
     }
 
-    pub fn check_readable(&self) -> Result<(), Failure> {
-        let why = "this damaged copy cannot read its transactions across shards, so it does not know which keys are locked";
-        match self.is_unreadable {
-            true => Err(Failure::no(Reason::StorageCorrupt, why)),
-            false => Ok(()),
-        }
-    }
-}
-
-impl Primary {
     /// Reads the intents and decisions that earlier primaries left, and locks the intents' keys.
-    pub(super) fn load_transactions(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
-        let layout = self.transactions.learn_layout(step);
+    pub fn load(&mut self, step: &mut Step<'_>, writer: &mut Writer) -> Result<(), StoreError> {
+        let layout = self.outbox.learn_layout(step);
         if layout.is_none_or(|it| it.shards == 1) || !step.stored.may_use(TRANSACTIONS) {
             return Ok(());
         }
         let stored = match read_stored(step) {
             Ok(stored) => stored,
             Err(error) => {
-                self.transactions.is_unreadable = step.clients.has_transactions(step.shard());
+                writer.has_unknown_locks = step.clients.has_transactions(step.shard());
                 return step.ignore_if_damaged(error);
             }
         };
         for (slot, position, stored) in stored {
             step.local.raise_clock(step.context, 0);
-            self.transactions.slots.mark_used(slot);
+            self.slots.mark_used(slot);
             match stored {
-                Stored::Intent(intent) => self.resume_intent(step, (slot, position), intent),
-                Stored::Decision(decision) => {
-                    self.resume_decision(step, (slot, position), decision)
-                }
+                Stored::Intent(intent) => self.resume_intent(step, writer, slot, position, intent),
+                Stored::Decision(decision) => self.decisions.resume(step, slot, position, decision),
             }
         }
         Ok(())
     }
 
-    pub fn transaction_report(
-        &self,
-        local: &LocalReplica,
-        context: &Context<'_>,
-    ) -> TransactionReport {
+    pub fn report(&self, local: &LocalReplica, context: &Context<'_>) -> TransactionReport {
         let now_ms = local.record_time(context);
-        let times = || self.transactions.parts.intent_times();
+        let times = || self.parts.intent_times();
         TransactionReport {
             in_doubt: times().count(),
             oldest_ms: times().min().map_or(0, |ms| now_ms.saturating_sub(ms)),
-            lock_requests: self.log.locks().len(),
+            lock_requests: self.locks.len(),
         }
     }
 
     /// Whether this primary coordinates a transaction with this id, or has a part of one.
-    pub fn has_transaction(&self, id: RequestId) -> bool {
-        self.transactions.attempts.has_request(id) || self.transactions.parts.has_request(id)
+    pub fn has_request(&self, id: RequestId) -> bool {
+        self.attempts.has_request(id) || self.parts.has_request(id)
     }
 
     /// Returns the memory of the transactions, and of the requests that wait for them.
-    pub(super) fn transaction_bytes(&self) -> usize {
-        self.log.locks().bytes() + self.transactions.attempts.bytes()
+    pub fn bytes(&self) -> usize {
+        self.locks.bytes() + self.attempts.bytes()
     }
 
     /// Handles a message from the primary of another shard.
-    pub fn on_transaction_message(
+    pub fn on_message(
         &mut self,
         step: &mut Step<'_>,
+        writer: &mut Writer,
         message: TransactionMessage,
     ) -> Result<(), StoreError> {
-        let state = &mut self.transactions;
-        let is_able = !state.is_unreadable && state.outbox.len() < OUTBOX_MAX;
-        let layout = state.learn_layout(step);
-        let Some(layout) = layout.filter(|_| is_able && self.serving) else {
+        let is_able = !writer.has_unknown_locks && self.outbox.has_room();
+        let layout = self.outbox.learn_layout(step);
+        let Some(layout) = layout.filter(|_| is_able && writer.authority.is_serving()) else {
             return Ok(());
         };
-        let (from, attempt) = (message.from, message.attempt);
-        if from.max(attempt.coordinator) >= layout.shards {
+        let (shard, attempt) = (message.from, message.attempt);
+        if shard.max(attempt.coordinator) >= layout.shards {
             return Ok(());
         }
         step.local.raise_clock(step.context, message.time_ms);
         let end = step.local.position();
         let is_own = attempt.coordinator == layout.index(step.shard());
-        self.log.locks_mut().set_time(step.now);
-        let is_probe = self.on_contact(step.local, step.now, &message);
-        let result = match is_own {
-            _ if is_probe => Ok(()),
-            true => self.on_participant_message(step, (from, attempt), message.kind),
-            false => self.on_coordinator_message(step, attempt, message.kind),
+        self.locks.set_time(step.now);
+        let result = match self.outbox.contacts.on_message(step, &message) {
+            Arrival::Probe => {
+                let response = Outgoing::ProbeResponse(attempt, message.route.reversed());
+                self.outbox.after_commit(step.local, response);
+                Ok(())
+            }
+            Arrival::ProbeResponse => Ok(()),
+            Arrival::Transaction if is_own => {
+                self.on_participant_message(step, writer, Peer { shard, attempt }, message.kind)
+            }
+            Arrival::Transaction => {
+                self.on_coordinator_message(step, writer, attempt, message.kind)
+            }
         };
         result.or_else(|error| step.ignore_if_damaged(error))?;
         if step.local.position() > end {
-            self.replicate(step)?;
+            writer.replicate(step)?;
         }
-        self.advance_transactions(step)
+        self.advance(step, writer)
     }
 
     /// Does everything that has become possible: sends what is committed, decides attempts, and grants locks.
     #[inline]
-    pub(super) fn advance_transactions(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
-        let state = &self.transactions;
-        let has_work = !state.outbox.is_empty()
-            || state.attempts.has_complete()
-            || self.log.locks().has_candidates();
-        match has_work && self.may_respond(step) {
-            true => self.work_off(step),
+    pub fn advance(&mut self, step: &mut Step<'_>, writer: &mut Writer) -> Result<(), StoreError> {
+        let has_work =
+            !self.outbox.is_empty() || self.attempts.has_complete() || self.locks.has_candidates();
+        match has_work && writer.authority.may_respond(step) {
+            true => self.work_off(step, writer),
             false => Ok(()),
         }
     }
 
-    fn work_off(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
+    fn work_off(&mut self, step: &mut Step<'_>, writer: &mut Writer) -> Result<(), StoreError> {
         let (end, mut postponed) = (step.local.position(), Vec::new());
-        self.log.locks_mut().set_time(step.now);
+        self.locks.set_time(step.now);
         loop {
-            let result = if let Some(outgoing) = self.transactions.next_committed(step.local) {
-                self.deliver(step, outgoing)
-            } else if self.transactions.attempts.has_complete() && self.may_log(step) {
-                self.decide_next(step)
-            } else if let Some(ticket) = self.log.locks_mut().next_turn() {
-                let granted = self.grant(step, ticket);
+            let result = if let Some(outgoing) = self.outbox.next_committed(step.local) {
+                self.deliver(step, writer, outgoing)
+            } else if self.attempts.has_complete() && writer.may_log(step) {
+                self.decide_next(step, writer)
+            } else if let Some(ticket) = self.locks.next_turn() {
+                let granted = self.grant(step, writer, ticket);
                 granted.map(|is_granted| postponed.extend((!is_granted).then_some(ticket)))
             } else {
                 break;
@@ -369,26 +278,25 @@ impl Primary {
             // A damaged primary skips the step. Its request then ends at its deadline.
             result.or_else(|error| step.ignore_if_damaged(error))?;
         }
-        self.log.locks_mut().postpone(postponed);
+        self.locks.postpone(postponed);
         match step.local.position() > end {
-            true => self.replicate(step),
+            true => writer.replicate(step),
             false => Ok(()),
         }
     }
 
-    fn deliver(&mut self, step: &mut Step<'_>, outgoing: Outgoing) -> Result<(), StoreError> {
+    fn deliver(
+        &mut self,
+        step: &mut Step<'_>,
+        writer: &Writer,
+        outgoing: Outgoing,
+    ) -> Result<(), StoreError> {
         match outgoing {
-            Outgoing::Message { to, attempt, kind } => {
-                let state = &self.transactions;
-                state.send(step, (to, attempt), kind)
-            }
-            Outgoing::Vote(attempt, ticket) => self.vote(step, (attempt, ticket))?,
+            Outgoing::Message(to, kind) => self.outbox.send(step, to, kind),
+            Outgoing::Vote(attempt, ticket) => self.vote(step, writer, attempt, ticket)?,
             Outgoing::ProbeResponse(probe, route) => {
-                let (to, kind) = (
-                    (probe.coordinator, probe),
-                    Kind::Released { was_held: false },
-                );
-                self.transactions.send_on(step, route, to, kind)
+                let (to, kind) = (Peer::coordinator(probe), Kind::Released { was_held: false });
+                self.outbox.send_on(step, route, to, kind)
             }
             Outgoing::Read(read, ticket) => self.respond_to_read(step, read, ticket),
         }
@@ -396,70 +304,91 @@ impl Primary {
     }
 
     /// Gives a request its turn. Returns false if the primary cannot serve the request yet, and has to try again.
-    fn grant(&mut self, step: &mut Step<'_>, ticket: Ticket) -> Result<bool, StoreError> {
-        if self.upgrade_locks(step, ticket) && self.log.locks().waits(ticket) {
+    fn grant(
+        &mut self,
+        step: &mut Step<'_>,
+        writer: &mut Writer,
+        ticket: Ticket,
+    ) -> Result<bool, StoreError> {
+        if self.upgrade_locks(step, writer, ticket) && self.locks.waits(ticket) {
             return Ok(true);
         }
-        match self.transactions.owners[&ticket] {
+        match self.owners[&ticket] {
             // The ticket keeps the keys free until the orphan is submitted again.
             Owner::Orphan => Ok(true),
-            Owner::Write(_) => self.grant_write(step, ticket),
-            Owner::Read(_) => self.grant_read(step, ticket),
-            Owner::Attempt(number) => self.grant_own_part(step, ticket, number),
-            Owner::Part(attempt) => self.grant_part(step, attempt),
+            Owner::Write(_) => self.grant_write(step, writer, ticket),
+            Owner::Read(_) => self.grant_read(step, writer, ticket),
+            Owner::Attempt(number) => self.grant_own_part(step, writer, ticket, number),
+            Owner::Part(attempt) => self.grant_part(step, writer, attempt),
         }
     }
 
     fn enqueue(&mut self, owner: Owner, wanted: Wanted, bytes: usize) -> Ticket {
         let takes_time = !matches!(owner, Owner::Write(_));
-        let ticket = self.log.locks_mut().enqueue(wanted, bytes, takes_time);
-        self.transactions.owners.insert(ticket, owner);
+        let ticket = self.locks.enqueue(wanted, bytes, takes_time);
+        self.owners.insert(ticket, owner);
         ticket
     }
 
     /// Unlocks, and wakes the reads that waited for these locks. Returns the ticket's owner.
     fn release(&mut self, local: &LocalReplica, ticket: Ticket) -> Option<Owner> {
-        self.log.locks_mut().release(ticket);
+        self.locks.release(ticket);
         self.wake_barriers(local, ticket);
-        self.transactions.owners.remove(&ticket)
+        self.owners.remove(&ticket)
     }
 
     /// Returns the time of the next sweep, or `None` if no transaction is in progress.
-    pub(super) fn next_transaction_sweep(&self) -> Option<Instant> {
-        let state = &self.transactions;
-        let is_idle = self.log.locks().is_empty()
-            && state.attempts.callers() == 0
-            && state.decisions.is_empty()
-            && state.outbox.is_empty()
-            && !state.is_unreadable;
-        (!is_idle).then_some(state.next_sweep)
+    pub fn next_sweep(&self, writer: &Writer) -> Option<Instant> {
+        let is_idle = self.locks.is_empty()
+            && self.attempts.callers() == 0
+            && self.decisions.is_empty()
+            && self.outbox.is_empty()
+            && !writer.has_unknown_locks;
+        (!is_idle).then_some(self.next_sweep)
     }
 
     /// Ends requests at their deadlines, repeats unanswered messages, and deletes the decisions that are done.
-    pub(super) fn sweep_transactions(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
-        if self.next_transaction_sweep().is_none_or(|at| step.now < at) {
+    pub fn sweep(&mut self, step: &mut Step<'_>, writer: &mut Writer) -> Result<(), StoreError> {
+        if self.next_sweep(writer).is_none_or(|at| step.now < at) {
             return Ok(());
         }
-        self.transactions.next_sweep = step.now.next_beat(SWEEP_EVERY.min(step.interval()));
-        if std::mem::take(&mut self.transactions.is_unreadable) {
-            self.load_transactions(step)?;
+        self.next_sweep = step.now.next_beat(SWEEP_EVERY.min(step.interval()));
+        if std::mem::take(&mut writer.has_unknown_locks) {
+            self.load(step, writer)?;
         }
-        self.log.locks_mut().set_time(step.now);
-        self.sweep_contacts(step);
-        self.expire_waiting(step, step.now);
-        self.sweep_attempts(step);
+        self.locks.set_time(step.now);
+        self.sweep_contacts(step, writer);
+        self.expire_waiting(step);
+        self.sweep_attempts(step, writer);
         self.sweep_parts(step);
-        let forgotten = self.sweep_decisions(step);
+        let forgotten = self
+            .decisions
+            .sweep(step, writer, &self.outbox, &mut self.slots);
         forgotten.or_else(|error| step.ignore_if_damaged(error))?;
-        self.advance_transactions(step)
+        self.advance(step, writer)
+    }
+
+    /// Probes the shards whose responses are overdue.
+    fn sweep_contacts(&mut self, step: &mut Step<'_>, writer: &Writer) {
+        let Some(own) = self.outbox.own_index(step) else {
+            return;
+        };
+        let mut overdue = BTreeSet::from_iter(self.attempts.overdue_shards());
+        overdue.extend(self.parts.overdue_shards());
+        overdue.extend(self.decisions.overdue_shards());
+        for (to, route) in self.outbox.contacts.sweep(step, writer, own, overdue) {
+            let receipt = LogPosition::ZERO;
+            self.outbox
+                .send_on(step, route, to, Kind::Release { receipt });
+        }
     }
 
     /// Refuses all waiting requests, because the primary steps down. The participants of its attempts will ask the next
     /// primary, and learn that nothing was decided.
-    pub(super) fn abort_transactions(&mut self, step: &mut Step<'_>) {
+    pub fn abort(&mut self, step: &mut Step<'_>) {
         let failure = step.local.not_primary();
         self.refuse_waiting(step, |_| Some(failure.clone()));
-        std::mem::take(&mut self.transactions.attempts).refuse_all(&failure, step.out);
+        std::mem::take(&mut self.attempts).refuse_all(&failure, step.out);
     }
 }
 

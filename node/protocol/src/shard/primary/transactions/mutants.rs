@@ -4,18 +4,20 @@
 //! A build with mutants inserts the calls (see [`crate::mutant`]). The comment `in <file>: <code>` above a hook quotes
 //! the place. The part in backticks becomes the hook's arguments, with a semicolon after the first.
 
-use super::{Outgoing, Owner, Transactions};
+use super::outbox::{Outbox, Outgoing, Peer};
+use super::{Owner, Transactions};
 use crate::mutant::Mutant;
 use crate::outcome::{FailedOp, OpResult, Outcome};
 use crate::request::Op;
-use crate::shard::effect::{Caller, Effect, WriteResponse};
+use crate::shard::effect::{Caller, Effect};
 use crate::shard::local::LocalReplica;
-use crate::shard::primary::Primary;
 use crate::shard::primary::locks::Wanted;
+use crate::shard::primary::responses::LoggedResponse;
+use crate::shard::primary::writer::Writer;
 use crate::shard::step::Step;
 use crate::time::Duration;
-use crate::transaction::{AttemptId, Certainty, Kind, Slot, Stored, TransactionMessage};
-use understudy_proto::{Epoch, LogPosition};
+use crate::transaction::{Certainty, Kind, Slot, Stored, TransactionMessage};
+use understudy_proto::LogPosition;
 
 /// The age at which the mutant `IntentTimesOut` drops an intent.
 const INTENT_TIMEOUT_MS: u64 = 300;
@@ -23,11 +25,11 @@ const INTENT_TIMEOUT_MS: u64 = 300;
 const SLOTS_MAX: u32 = 64;
 
 /// Returns whether the first entry of the outbox may leave.
-// in mod.rs: if !`local.is_settled(*batch, *position); self.outbox.front().map(|it| &it.2)` {
+// in outbox.rs: if !`local.is_settled(*batch, *position); self.queue.front().map(|it| &it.2)` {
 pub(super) fn may_leave(is_settled: bool, first: Option<&Outgoing>) -> bool {
     let is_early = match first {
         Some(Outgoing::Vote(..)) => Mutant::VoteBeforeCommit.on(),
-        Some(Outgoing::Message { kind, .. }) => match kind {
+        Some(Outgoing::Message(_, kind)) => match kind {
             Kind::Commit(_) => Mutant::CommitBeforeDecision.on(),
             Kind::Done => Mutant::DoneBeforeFinish.on(),
             Kind::Release { .. } => Mutant::ReleaseBeforeCommit.on(),
@@ -38,7 +40,7 @@ pub(super) fn may_leave(is_settled: bool, first: Option<&Outgoing>) -> bool {
     is_settled || is_early
 }
 
-// in mod.rs: time_ms: `step.local.record_time(step.context)`,
+// in outbox.rs: time_ms: `step.local.record_time(step.context)`,
 pub(super) fn time_to_send(time_ms: u64) -> u64 {
     match Mutant::MessageWithoutTime.on() {
         true => 0,
@@ -47,15 +49,16 @@ pub(super) fn time_to_send(time_ms: u64) -> u64 {
 }
 
 /// Runs when a message arrives. The mutants presume an abort at a primary that cannot know the result.
-// in mod.rs: `state.outbox.len() < OUTBOX_MAX; state, (self.serving, self.log.epoch()), step, &message`; let layout
+// in mod.rs: `self.outbox.has_room(); step, writer, &self.outbox, &message`; let layout
 pub(super) fn on_message(
     has_room: bool,
-    state: &Transactions,
-    (is_serving, epoch): (bool, Epoch),
     step: &mut Step<'_>,
+    writer: &Writer,
+    outbox: &Outbox,
     message: &TransactionMessage,
 ) -> bool {
-    let attempt = message.attempt;
+    let (shard, attempt) = (message.from, message.attempt);
+    let (is_serving, epoch) = (writer.authority.is_serving(), writer.log.epoch());
     let is_decision = |slot| {
         let object = step.newest(&Slot(slot).key()).ok().flatten();
         let stored = object.and_then(|object| Stored::of_object(&object).ok());
@@ -67,49 +70,46 @@ pub(super) fn on_message(
     };
     if presumes && matches!(message.kind, Kind::Ask | Kind::Vote { .. }) {
         let abort = Kind::Abort(Certainty::Presumed);
-        state.send(step, (message.from, attempt), abort);
+        outbox.send(step, Peer { shard, attempt }, abort);
     }
     has_room
 }
 
 /// Runs after a participant has asked about its waiting parts.
-// in mod.rs: `self.sweep_parts(step); self, step`;
-pub(super) fn on_asked(_: (), primary: &mut Primary, step: &mut Step<'_>) {
+// in mod.rs: `self.sweep_parts(step); self, step, writer`;
+pub(super) fn on_asked(_: (), state: &mut Transactions, step: &mut Step<'_>, writer: &mut Writer) {
     if !Mutant::IntentTimesOut.on()
-        || primary
-            .transaction_report(step.local, step.context)
-            .oldest_ms
-            < INTENT_TIMEOUT_MS
+        || state.report(step.local, step.context).oldest_ms < INTENT_TIMEOUT_MS
     {
         return;
     }
-    let mut owners = primary.transactions.owners.values();
+    let mut owners = state.owners.values();
     let oldest = owners.find_map(|owner| match owner {
         Owner::Part(attempt) => Some(*attempt),
         _ => None,
     });
     if let Some(attempt) = oldest {
         let abort = Kind::Abort(Certainty::Known);
-        let _ = primary.on_coordinator_message(step, attempt, abort);
+        let _ = state.on_coordinator_message(step, writer, attempt, abort);
     }
 }
 
 /// Runs when a participant's message for a running attempt arrives.
-// in votes.rs: let at = `attempt.plan.find(from.0).ok(); &mut self.transactions, step.local, from, &kind`;
+// in votes.rs: let at = `attempt.plan.find(from.shard).ok(); &mut self.outbox, step.local, from, &kind`;
 pub(super) fn on_message_for_attempt(
     at: Option<usize>,
-    state: &mut Transactions,
+    outbox: &mut Outbox,
     local: &LocalReplica,
-    from: (u32, AttemptId),
+    from: Peer,
     kind: &Kind,
 ) -> Option<usize> {
     if Mutant::AbortRunningAttempt.on() && *kind == Kind::Ask {
-        state.send_committed(local, from, Kind::Abort(Certainty::Presumed));
+        outbox.send_committed(local, from, Kind::Abort(Certainty::Presumed));
     }
     at
 }
 
-// in decide.rs: if !`||self.admit(step, write)`? {
+// in decide.rs: if !`||writer.admit(step, write)`? {
 pub(super) fn may_decide<E>(admit: impl FnOnce() -> Result<bool, E>) -> Result<bool, E> {
     match Mutant::DecideDespiteFence.on() {
         true => Ok(true),
@@ -117,17 +117,17 @@ pub(super) fn may_decide<E>(admit: impl FnOnce() -> Result<bool, E>) -> Result<b
     }
 }
 
-// in decide.rs: self.responses.push(step.local, reply_to, batch, `answer; write.caller, step.out`);
+// in decide.rs: writer.queue_response(step.local, write, `logged; write.caller, step.out`);
 pub(super) fn response_to_queue(
-    response: WriteResponse,
+    logged: LoggedResponse,
     caller: Caller,
     out: &mut Vec<Effect>,
-) -> WriteResponse {
+) -> LoggedResponse {
     if Mutant::AnswerBeforeDecision.on() {
-        let response = Ok(response.clone());
+        let response = Ok(logged.response.clone());
         out.push(Effect::Reply { caller, response });
     }
-    response
+    logged
 }
 
 /// Returns whether an attempt waits for one shard's locks before it asks the next shard.
@@ -142,7 +142,7 @@ pub(super) fn are_all_done(are_all_done: bool) -> bool {
 }
 
 /// Returns the position of the intent to apply. `held` is that of the attempt's present intent.
-// in participant.rs: (commit.request, `commit.receipt; self.transactions.parts.intent_of(attempt).map(|it| it.position)`);
+// in participant.rs: (commit.request, `commit.receipt; self.parts.intent_of(attempt).map(|it| it.position)`);
 pub(super) fn intent_to_apply(named: LogPosition, held: Option<LogPosition>) -> LogPosition {
     held.filter(|_| Mutant::CommitAnyIntent.on())
         .unwrap_or(named)
@@ -156,7 +156,7 @@ pub(super) fn locks_to_resume(wanted: Wanted) -> Wanted {
     }
 }
 
-// in participant.rs: let was_held = `part.and_then(|part| part.receipt(self.epoch())) == Some(receipt)`;
+// in participant.rs: let was_held = `part.and_then(|part| part.receipt(writer.log.epoch())) == Some(receipt)`;
 pub(super) fn was_held(was_held: bool) -> bool {
     was_held || Mutant::ConfirmLostLocks.on()
 }

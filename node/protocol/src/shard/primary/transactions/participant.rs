@@ -1,8 +1,10 @@
 //! A shard's role as a participant: it locks its part, votes, and applies or drops the part as the coordinator says.
 
+use super::doubt::{report_if_doubtful, report_if_lost, report_part};
+use super::outbox::{Outgoing, Peer};
 use super::part::{LoggedIntent, Part, PartState, Terms};
 use super::retry::Retry;
-use super::{Outgoing, Owner};
+use super::{Owner, Transactions};
 use crate::evaluate::{evaluate, perform};
 use crate::features::Feature;
 use crate::fence::is_fenced;
@@ -11,12 +13,12 @@ use crate::record::Body;
 use crate::request::{INTERNAL, Op, Request};
 use crate::shard::local::LocalReplica;
 use crate::shard::local::disk_space::reject_cleanup;
-use crate::shard::primary::Primary;
 use crate::shard::primary::locks::{Ticket, Wanted};
 use crate::shard::primary::object_expiry::delete_due;
 use crate::shard::primary::own_records::log_internal;
 use crate::shard::primary::pending_bytes::with_overhead;
 use crate::shard::primary::write::{explain_failed_bound, may_hide_other_content};
+use crate::shard::primary::writer::Writer;
 use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::Duration;
@@ -31,24 +33,25 @@ use understudy_proto::failure::Reason;
 /// is down blocks no keys for a read. A running coordinator repeats `Prepare`, or learns from `Released` of the lost locks.
 const UNLOGGED_INTERVALS_MAX: u64 = 50;
 
-impl Primary {
+impl Transactions {
     pub(super) fn on_coordinator_message(
         &mut self,
         step: &mut Step<'_>,
+        writer: &mut Writer,
         attempt: AttemptId,
         kind: Kind,
     ) -> Result<(), StoreError> {
         match kind {
-            Kind::Prepare(prepare) => self.on_prepare(step, attempt, prepare),
+            Kind::Prepare(prepare) => self.on_prepare(step, writer, attempt, prepare),
             Kind::Commit(commit) => {
-                let is_done = self.commit_part(step, attempt, commit)?;
+                let is_done = self.commit_part(step, writer, attempt, commit)?;
                 if is_done {
-                    let to = (attempt.coordinator, attempt);
-                    self.transactions.send_committed(step.local, to, Kind::Done);
+                    let to = Peer::coordinator(attempt);
+                    self.outbox.send_committed(step.local, to, Kind::Done);
                 }
             }
-            Kind::Abort(certainty) => self.abort_part(step, attempt, certainty)?,
-            Kind::Release { receipt } => self.on_release(step.local, attempt, receipt),
+            Kind::Abort(certainty) => self.abort_part(step, writer, attempt, certainty)?,
+            Kind::Release { receipt } => self.on_release(step.local, writer, attempt, receipt),
             _ => {}
         }
         Ok(())
@@ -58,7 +61,9 @@ impl Primary {
     pub(super) fn resume_intent(
         &mut self,
         step: &Step<'_>,
-        (slot, position): (Slot, LogPosition),
+        writer: &Writer,
+        slot: Slot,
+        position: LogPosition,
         intent: Intent,
     ) {
         let wanted = Wanted::of_part(&intent.part);
@@ -71,8 +76,8 @@ impl Primary {
         let ticket = self
             .add_part(intent.attempt, intent.part, wanted, state)
             .ticket;
-        self.upgrade_locks(step, ticket);
-        self.log.locks_mut().hold(ticket);
+        self.upgrade_locks(step, writer, ticket);
+        self.locks.hold(ticket);
     }
 
     fn add_part(
@@ -83,7 +88,7 @@ impl Primary {
         state: PartState,
     ) -> &mut Part {
         let ticket = self.enqueue(Owner::Part(id), wanted, with_overhead(request.size()));
-        self.transactions.parts.add(id, request, ticket, state)
+        self.parts.add(id, request, ticket, state)
     }
 
     /// Forgets the part, and unlocks. `deleted` is the part's intent, which the caller has just deleted.
@@ -93,10 +98,10 @@ impl Primary {
         attempt: AttemptId,
         deleted: Option<LoggedIntent>,
     ) {
-        if let Some(part) = self.transactions.parts.by_attempt.remove(&attempt) {
+        if let Some(part) = self.parts.by_attempt.remove(&attempt) {
             assert_eq!(part.intent(), deleted, "a part ends with its intent");
             if let Some(intent) = deleted {
-                self.transactions.slots.mark_free(intent.slot);
+                self.slots.mark_free(intent.slot);
             }
             self.release(local, part.ticket);
         }
@@ -107,17 +112,21 @@ impl Primary {
             true => refusal,
             false => refusal.at_level_16(),
         };
-        let (to, kind) = ((attempt.coordinator, attempt), Kind::Refuse(refusal));
+        let (to, kind) = (Peer::coordinator(attempt), Kind::Refuse(refusal));
         match refusal {
-            Refusal::Reused | Refusal::Fenced => {
-                self.transactions.send_committed(step.local, to, kind)
-            }
-            _ => self.transactions.send(step, to, kind),
+            Refusal::Reused | Refusal::Fenced => self.outbox.send_committed(step.local, to, kind),
+            _ => self.outbox.send(step, to, kind),
         }
         self.end_part(step.local, attempt, None);
     }
 
-    fn on_prepare(&mut self, step: &mut Step<'_>, attempt: AttemptId, prepare: Prepare) {
+    fn on_prepare(
+        &mut self,
+        step: &mut Step<'_>,
+        writer: &Writer,
+        attempt: AttemptId,
+        prepare: Prepare,
+    ) {
         let time_left = prepare
             .whole
             .map(|it| Duration::from_millis(it.time_left_ms.into()));
@@ -127,7 +136,7 @@ impl Primary {
             deadline: time_left.map(|left| step.now + left),
             parts: prepare.whole.map(|it| it.parts),
         };
-        if let Some(part) = self.transactions.parts.by_attempt.get_mut(&attempt) {
+        if let Some(part) = self.parts.by_attempt.get_mut(&attempt) {
             part.asked_at = step.now;
             return match part.state() {
                 PartState::Waiting(_) => part.enter(PartState::Waiting(terms)),
@@ -136,23 +145,22 @@ impl Primary {
         }
         let wanted = Wanted::of_part(&prepare.part);
         // The attempts of this shard may fill its memory while they wait for this part's transaction. So one part always fits.
-        let refusal =
-            if !step.local.is_in_sync() || (terms.needs_intent && step.local.too_few_in_sync()) {
-                Refusal::TooFewInSync
-            } else if self.log.locks().meets_stuck_holder(&wanted) {
-                Refusal::Later
-            } else if !self.log.locks().is_empty()
-                && !self.may_queue(step.local, step.now, &wanted, terms.deadline)
-            {
-                Refusal::Overloaded
-            } else if !terms.may_wait && self.log.locks().would_wait(&wanted) {
-                Refusal::Busy
-            } else {
-                let part = self.add_part(attempt, prepare.part, wanted, PartState::Waiting(terms));
-                part.ask = Retry::after_sending(step.now, step.interval(), 0);
-                part.asked_at = step.now;
-                return;
-            };
+        let refusal = if !step.local.is_in_sync()
+            || (terms.needs_intent && step.local.too_few_in_sync())
+        {
+            Refusal::TooFewInSync
+        } else if self.locks.meets_stuck_holder(&wanted) {
+            Refusal::Later
+        } else if !self.locks.is_empty() && !self.may_queue(step, writer, &wanted, terms.deadline) {
+            Refusal::Overloaded
+        } else if !terms.may_wait && self.locks.would_wait(&wanted) {
+            Refusal::Busy
+        } else {
+            let part = self.add_part(attempt, prepare.part, wanted, PartState::Waiting(terms));
+            part.ask = Retry::after_sending(step.now, step.interval(), 0);
+            part.asked_at = step.now;
+            return;
+        };
         self.refuse_part(step, attempt, refusal);
     }
 
@@ -160,15 +168,17 @@ impl Primary {
     pub(super) fn grant_part(
         &mut self,
         step: &mut Step<'_>,
+        writer: &mut Writer,
         attempt: AttemptId,
     ) -> Result<bool, StoreError> {
-        let part = self.transactions.parts.get(attempt);
+        let part = self.parts.get(attempt);
         let (PartState::Waiting(terms), ticket) = (part.state(), part.ticket) else {
             unreachable!("only a waiting part gets a turn")
         };
-        let may_go_on = match self.is_writable(step) {
+        let may_go_on = match writer.is_writable(step) {
             true => {
-                self.has_room(step.local) && delete_due(step, &mut self.log, part.request.keys())?
+                writer.has_room(step.local)
+                    && delete_due(step, &mut writer.log, &self.locks, part.request.keys())?
             }
             false => !terms.needs_intent,
         };
@@ -178,17 +188,17 @@ impl Primary {
         let is_late = terms
             .deadline
             .is_some_and(|at| self.is_turn_wasted(step.now, ticket, at));
-        let next = match self.check_request_id(step, attempt)? {
+        let next = match self.check_request_id(step, writer, attempt)? {
             Some(refusal) => Err(refusal),
             None if is_late => Err(Refusal::Overloaded),
-            None if terms.needs_intent => self.log_intent(step, attempt, terms)?,
+            None if terms.needs_intent => self.log_intent(step, writer, attempt, terms)?,
             None => Ok(PartState::Reading),
         };
         match next {
             Ok(next) => {
-                let part = self.transactions.parts.by_attempt.get_mut(&attempt);
+                let part = self.parts.by_attempt.get_mut(&attempt);
                 part.expect("a ticket's owner exists").enter(next);
-                self.log.locks_mut().hold(ticket);
+                self.locks.hold(ticket);
                 self.queue_vote(step.local, attempt);
             }
             Err(refusal) => self.refuse_part(step, attempt, refusal),
@@ -200,14 +210,15 @@ impl Primary {
     fn check_request_id(
         &mut self,
         step: &Step<'_>,
+        writer: &mut Writer,
         attempt: AttemptId,
     ) -> Result<Option<Refusal>, StoreError> {
-        let part = &self.transactions.parts.get(attempt).request;
+        let part = &self.parts.get(attempt).request;
         let is_writer = writes(&part.ops);
         if part.id.client == INTERNAL || !(is_writer || step.stored.may_use(Feature::Ledgers)) {
             return Ok(None);
         }
-        Ok(match self.expiry.entry_of_part(step, part.id)? {
+        Ok(match writer.expiry.entry_of_part(step, part.id)? {
             Ok(None) => None,
             Ok(Some(entry))
                 if entry.fingerprint != part.fingerprint
@@ -228,12 +239,12 @@ impl Primary {
     fn log_intent(
         &mut self,
         step: &mut Step<'_>,
+        writer: &mut Writer,
         attempt: AttemptId,
         terms: Terms,
     ) -> Result<Result<PartState, Refusal>, StoreError> {
-        let state = &mut self.transactions;
         let (slot, time_ms) = (
-            state.slots.lowest_free(),
+            self.slots.lowest_free(),
             step.local.record_time(step.context),
         );
         let put = Op::Put {
@@ -241,14 +252,14 @@ impl Primary {
             value: Intent::encode(
                 attempt,
                 time_ms,
-                &state.parts.get(attempt).request,
+                &self.parts.get(attempt).request,
                 terms.parts,
             ),
         };
-        let Ok((_, position)) = log_internal(step, &mut self.log, vec![put])? else {
+        let Ok((_, position)) = log_internal(step, &mut writer.log, vec![put])? else {
             return Ok(Err(Refusal::DiskFull));
         };
-        state.slots.mark_used(slot);
+        self.slots.mark_used(slot);
         Ok(Ok(PartState::Prepared(LoggedIntent {
             position,
             slot,
@@ -258,37 +269,37 @@ impl Primary {
 
     /// Votes once the log is committed.
     fn queue_vote(&mut self, local: &LocalReplica, attempt: AttemptId) {
-        let state = &mut self.transactions;
-        if let Some(part) = state.parts.by_attempt.get_mut(&attempt)
+        if let Some(part) = self.parts.by_attempt.get_mut(&attempt)
             && !part.is_vote_queued
         {
             part.is_vote_queued = true;
             let vote = Outgoing::Vote(attempt, part.ticket);
-            state.after_commit(local, vote);
+            self.outbox.after_commit(local, vote);
         }
     }
 
     pub(super) fn vote(
         &mut self,
         step: &mut Step<'_>,
-        (attempt, ticket): (AttemptId, Ticket),
+        writer: &Writer,
+        attempt: AttemptId,
+        ticket: Ticket,
     ) -> Result<(), StoreError> {
         // A delayed `Prepare` may have created the part again since, with an intent that is not committed yet.
-        let part = self.transactions.parts.by_attempt.get_mut(&attempt);
+        let part = self.parts.by_attempt.get_mut(&attempt);
         let Some(part) = part.filter(|part| part.ticket == ticket) else {
             return Ok(());
         };
         part.is_vote_queued = false;
         let receipt = part
-            .receipt(self.log.epoch())
+            .receipt(writer.log.epoch())
             .expect("a part votes only with its locks");
         // The position of the finish record is not known yet, so the objects that the part writes and reads get none.
         let mut outcome =
             evaluate(&part.request, LogPosition::ZERO, |key| step.newest(key))?.outcome;
         explain_failed_bound(step, &part.request.preconditions, &mut outcome)?;
         let vote = Kind::Vote { receipt, outcome };
-        self.transactions
-            .send(step, (attempt.coordinator, attempt), vote);
+        self.outbox.send(step, Peer::coordinator(attempt), vote);
         Ok(())
     }
 
@@ -296,21 +307,22 @@ impl Primary {
     fn commit_part(
         &mut self,
         step: &mut Step<'_>,
+        writer: &mut Writer,
         attempt: AttemptId,
         commit: Commit,
     ) -> Result<bool, StoreError> {
         let (request, receipt) = (commit.request, commit.receipt);
-        if receipt.epoch > self.epoch() || !self.may_log(step) {
+        if receipt.epoch > writer.log.epoch() || !writer.may_log(step) {
             return Ok(false);
         }
-        let intent = self.transactions.parts.intent_of(attempt);
+        let intent = self.parts.intent_of(attempt);
         let Some(intent) = intent.filter(|it| it.position == receipt) else {
-            self.report_if_lost(step, commit)?;
+            report_if_lost(step, writer, commit)?;
             // Any part that the attempt has now is from a delayed `Prepare`.
-            return self.drop_part(step, attempt);
+            return self.drop_part(step, writer, attempt);
         };
-        let part = &self.transactions.parts.get(attempt).request;
-        let has_entry = match self.expiry.entry_of_part(step, request) {
+        let part = &self.parts.get(attempt).request;
+        let has_entry = match writer.expiry.entry_of_part(step, request) {
             Ok(entry) => matches!(entry, Ok(None)),
             Err(error) => step.ignore_if_damaged(error).map(|()| false)?,
         };
@@ -321,7 +333,7 @@ impl Primary {
             has_entry,
         };
         role.encode(intent.slot, &mut finish.preconditions);
-        let position = self.log.next_position(step.local);
+        let position = writer.log.next_position(step.local);
         let (body, written) = match perform(finish, position, |key| step.newest(key)) {
             Ok(performed) if matches!(performed.0.outcome, Outcome::Applied(_)) => performed,
             // The locks keep the outcome as it was at the vote, so only damage can have changed it.
@@ -330,17 +342,17 @@ impl Primary {
                     .map(drop)
                     .or_else(|error| step.ignore_if_damaged(error))?;
                 let body = unevaluated(part.clone());
-                self.report_part(step, body, receipt)?;
-                return self.drop_part(step, attempt);
+                report_part(step, writer, body, receipt)?;
+                return self.drop_part(step, writer, attempt);
             }
         };
         if reject_cleanup(step.stored.disk_space(), &body).is_some() {
             return Ok(false);
         }
         let body = Body::Request(Box::new(body));
-        self.transactions.parts.last_finish = self.log.append_own(step, body, written);
+        self.parts.last_finish = writer.log.append_own(step, body, written);
         if has_entry {
-            self.expiry.on_decided(request);
+            writer.expiry.on_decided(request);
         }
         self.end_part(step.local, attempt, Some(intent));
         Ok(true)
@@ -350,23 +362,30 @@ impl Primary {
     fn abort_part(
         &mut self,
         step: &mut Step<'_>,
+        writer: &mut Writer,
         attempt: AttemptId,
         certainty: Certainty,
     ) -> Result<(), StoreError> {
-        if let Some(intent) = self.transactions.parts.intent_of(attempt) {
-            if !self.may_log(step) {
+        if let Some(intent) = self.parts.intent_of(attempt) {
+            if !writer.may_log(step) {
                 return Ok(());
             }
-            self.report_if_doubtful(step, (attempt, intent.position), certainty)?;
+            let part = &self.parts.get(attempt).request;
+            report_if_doubtful(step, writer, part, intent.position, certainty)?;
         }
-        self.drop_part(step, attempt).map(drop)
+        self.drop_part(step, writer, attempt).map(drop)
     }
 
     /// Ends the attempt's part without applying it. Returns false if the disk is too full to delete the intent.
-    fn drop_part(&mut self, step: &mut Step<'_>, attempt: AttemptId) -> Result<bool, StoreError> {
-        let intent = self.transactions.parts.intent_of(attempt);
+    fn drop_part(
+        &mut self,
+        step: &mut Step<'_>,
+        writer: &mut Writer,
+        attempt: AttemptId,
+    ) -> Result<bool, StoreError> {
+        let intent = self.parts.intent_of(attempt);
         if let Some(key) = intent.map(|it| it.slot.key())
-            && log_internal(step, &mut self.log, vec![Op::Delete { key }])?.is_err()
+            && log_internal(step, &mut writer.log, vec![Op::Delete { key }])?.is_err()
         {
             return Ok(false);
         }
@@ -374,26 +393,35 @@ impl Primary {
         Ok(true)
     }
 
-    fn on_release(&mut self, local: &LocalReplica, attempt: AttemptId, receipt: LogPosition) {
-        let part = self.transactions.parts.by_attempt.get(&attempt);
+    fn on_release(
+        &mut self,
+        local: &LocalReplica,
+        writer: &Writer,
+        attempt: AttemptId,
+        receipt: LogPosition,
+    ) {
+        let part = self.parts.by_attempt.get(&attempt);
         if part.is_some_and(|part| part.intent().is_some()) {
             return;
         }
-        let was_held = part.and_then(|part| part.receipt(self.epoch())) == Some(receipt);
+        let was_held = part.and_then(|part| part.receipt(writer.log.epoch())) == Some(receipt);
         self.end_part(local, attempt, None);
-        let (to, kind) = ((attempt.coordinator, attempt), Kind::Released { was_held });
-        self.transactions.send_committed(local, to, kind);
+        let (to, kind) = (Peer::coordinator(attempt), Kind::Released { was_held });
+        self.outbox.send_committed(local, to, kind);
     }
 
     /// Ends the parts that must not wait any longer, and asks about the others. Their coordinators may have failed, or a
     /// message may be lost.
     pub(super) fn sweep_parts(&mut self, step: &mut Step<'_>) {
         let patience = step.interval().scale(UNLOGGED_INTERVALS_MAX, 1);
-        let (state, locks) = (&mut self.transactions, self.log.locks());
+        let locks = &self.locks;
         let (mut dropped, mut refused, mut stuck, mut due) = (vec![], vec![], vec![], vec![]);
-        for (&attempt, part) in &mut state.parts.by_attempt {
+        for (&attempt, part) in &mut self.parts.by_attempt {
             let is_silent = part.ask.is_overdue()
-                && state.contacts.is_silent(step.local, attempt.coordinator, 1);
+                && self
+                    .outbox
+                    .contacts
+                    .is_silent(step.local, attempt.coordinator, 1);
             let is_abandoned = step.now.since(part.asked_at) >= patience;
             match part.state() {
                 PartState::Waiting(_) | PartState::Reading if is_abandoned => dropped.push(attempt),
@@ -412,7 +440,8 @@ impl Primary {
             }
         }
         for attempt in due {
-            state.send(step, (attempt.coordinator, attempt), Kind::Ask);
+            self.outbox
+                .send(step, Peer::coordinator(attempt), Kind::Ask);
         }
         for attempt in dropped {
             self.end_part(step.local, attempt, None);
@@ -420,6 +449,6 @@ impl Primary {
         for (attempt, refusal) in refused {
             self.refuse_part(step, attempt, refusal);
         }
-        self.log.locks_mut().set_stuck(&stuck);
+        self.locks.set_stuck(&stuck);
     }
 }

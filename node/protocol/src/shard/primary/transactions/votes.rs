@@ -1,40 +1,47 @@
 //! Handles the messages that a coordinator receives from its participants: votes, refusals and confirmed releases.
 
+use super::Transactions;
 use super::attempt::{Attempt, Callers, Phase, Progress};
+use super::outbox::Peer;
 use crate::outcome::{OpResult, Outcome};
 use crate::shard::effect::{Effect, Read, ShardReadResponse};
 use crate::shard::local::LocalReplica;
-use crate::shard::primary::Primary;
 use crate::shard::primary::locks::Wanted;
 use crate::shard::primary::write::{refuse, reused};
+use crate::shard::primary::writer::Writer;
 use crate::shard::step::Step;
 use crate::store::StoreError;
 use crate::time::Duration;
-use crate::transaction::{AttemptId, Kind, Refusal};
+use crate::transaction::{Kind, Refusal};
 use std::sync::Arc;
 use understudy_proto::RequestId;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::TRANSACTION_BYTES_MAX;
 
-impl Primary {
+impl Transactions {
     pub(super) fn on_participant_message(
         &mut self,
         step: &mut Step<'_>,
-        from: (u32, AttemptId),
+        writer: &mut Writer,
+        from: Peer,
         kind: Kind,
     ) -> Result<(), StoreError> {
-        let is_of_epoch = from.1.epoch == self.epoch();
-        let attempts = &mut self.transactions.attempts;
-        let running = is_of_epoch.then(|| attempts.take(from.1.number));
+        let epoch = writer.log.epoch();
+        let is_of_epoch = from.attempt.epoch == epoch;
+        let attempts = &mut self.attempts;
+        let running = is_of_epoch.then(|| attempts.take(from.attempt.number));
         let Some(mut attempt) = running.flatten() else {
             match kind {
-                Kind::Done => self.transactions.decisions.on_done(from),
-                Kind::Ask | Kind::Vote { .. } => self.tell_result(step.local, from),
+                Kind::Done => self.decisions.on_done(from),
+                Kind::Ask | Kind::Vote { .. } if from.attempt.epoch <= epoch => {
+                    let result = self.decisions.result_for(step.local, from);
+                    self.outbox.send_committed(step.local, from, result);
+                }
                 _ => {}
             }
             return Ok(());
         };
-        let at = attempt.plan.find(from.0).ok();
+        let at = attempt.plan.find(from.shard).ok();
         let at = at.filter(|at| *at != attempt.own);
         let mut result = Ok(());
         let is_releasing = attempt.phase() == Phase::Releasing;
@@ -43,27 +50,25 @@ impl Primary {
                 attempt.advance(at, Progress::Locked(receipt));
                 attempt.set_outcome(at, outcome);
                 if attempt.first.take().is_some() {
-                    self.transactions
-                        .attempts
+                    self.attempts
                         .busy_keys
                         .remove(&attempt.plan.parts[at].request);
-                    if self.log.locks().would_wait(&Wanted::of(attempt.own_part())) {
-                        self.restart(step, attempt, None);
+                    if self.locks.would_wait(&Wanted::of(attempt.own_part())) {
+                        self.restart(step, writer, attempt, None);
                         return Ok(());
                     }
                 }
                 result = self.on_locked(step, &mut attempt);
             }
             (Some((at, Progress::Asked)), Kind::Refuse(refusal)) => {
-                self.transactions
-                    .attempts
+                self.attempts
                     .busy_keys
                     .insert(&attempt.plan.parts[at].request);
-                return self.on_refused(step, attempt, (from.0, refusal));
+                return self.on_refused(step, writer, attempt, from.shard, refusal);
             }
             (Some((at, Progress::Locked(_))), Kind::Released { was_held }) if is_releasing => {
                 if !was_held {
-                    self.restart(step, attempt, None);
+                    self.restart(step, writer, attempt, None);
                     return Ok(());
                 }
                 attempt.advance(at, Progress::Released);
@@ -78,28 +83,30 @@ impl Primary {
             }
             _ => {}
         }
-        self.transactions.attempts.put(attempt);
+        self.attempts.put(attempt);
         result
     }
 
     fn on_refused(
         &mut self,
         step: &mut Step<'_>,
+        writer: &mut Writer,
         mut attempt: Box<Attempt>,
-        (shard, refusal): (u32, Refusal),
+        shard: u32,
+        refusal: Refusal,
     ) -> Result<(), StoreError> {
         if let Refusal::Busy | Refusal::Later = refusal {
             let postponed_by = (refusal == Refusal::Later).then_some(shard);
-            self.restart(step, attempt, postponed_by);
+            self.restart(step, writer, attempt, postponed_by);
             return Ok(());
         }
         let is_about_id = matches!(
             refusal,
             Refusal::MayHaveRun | Refusal::Reused | Refusal::Fenced
         );
-        if is_about_id && !self.may_respond(step) {
+        if is_about_id && !writer.authority.may_respond(step) {
             // Without a lease, a successor may have run a retry, and have its outcome.
-            self.transactions.attempts.put(attempt);
+            self.attempts.put(attempt);
             return Ok(());
         }
         self.abandon(step, &mut attempt);
@@ -111,7 +118,7 @@ impl Primary {
         // This shard may have stored an entry for the id meanwhile, which gives a more exact response.
         let mut result = Ok(());
         for write in writes {
-            match self.admit(step, write) {
+            match writer.admit(step, write) {
                 Ok(true) => refuse(write.caller, failure.clone(), step.out),
                 Ok(false) => {}
                 Err(error) => result = Err(error),

@@ -1,4 +1,5 @@
-//! Queues the requests to this shard alone that meet the locks of a transaction.
+//! Routes client requests: starts a transaction for keys in several shards, and queues the requests to this shard alone that
+//! meet the locks of a transaction.
 //!
 //! A write waits for its turn, and then runs like a new one. A read waits only for intents, because the coordinator's own
 //! part becomes visible together with the decision:
@@ -9,15 +10,18 @@
 //! - Any other read takes shared locks, because the values must be those of one moment.
 
 use super::admission::too_many_waiting;
-use super::{Outgoing, Owner};
+use super::outbox::Outgoing;
+use super::{Owner, Transactions};
+use crate::features::Feature;
 use crate::request::Op;
 use crate::shard::effect::{Caller, Context, Effect, ObjectRange, Read, Write};
 use crate::shard::local::LocalReplica;
-use crate::shard::primary::Primary;
 use crate::shard::primary::locks::{Access, Ticket, Wanted};
 use crate::shard::primary::object_expiry::delete_due;
 use crate::shard::primary::pending_bytes::with_overhead;
+use crate::shard::primary::reconcile::BlockedOrphan;
 use crate::shard::primary::write::refuse;
+use crate::shard::primary::writer::Writer;
 use crate::shard::reads;
 use crate::shard::step::Step;
 use crate::store::StoreError;
@@ -41,14 +45,45 @@ pub struct OrphanTurn {
     until: Instant,
 }
 
-impl Primary {
+impl Transactions {
+    /// Runs a write unless it is rejected, is held for a hand-over, or involves a transaction across shards.
+    #[inline]
+    pub fn submit_write(
+        &mut self,
+        step: &mut Step<'_>,
+        writer: &mut Writer,
+        write: Write,
+    ) -> Result<(), StoreError> {
+        let checked = writer.check_accepts_write(step);
+        if let Err(failure) = checked.and_then(|()| self.check_id_is_free(&write.request)) {
+            refuse(write.caller, failure, step.out);
+            return Ok(());
+        }
+        let Some(mut write) = writer.hold(write) else {
+            return Ok(());
+        };
+        for op in &mut write.request.ops {
+            // Below this level, the addition runs as it does on an older node, and returns its result.
+            if let Op::Add { no_result, .. } = op {
+                *no_result = *no_result && step.stored.may_use(Feature::Ledgers);
+            }
+        }
+        if !self.must_defer(step, writer, &write) {
+            return writer.run_write(step, &self.locks, write);
+        }
+        if writer.admit(step, &write)? {
+            self.defer_write(step, writer, write);
+        }
+        Ok(())
+    }
+
     /// Whether the write has keys in other shards, or meets a lock.
-    pub(in crate::shard::primary) fn must_defer(&self, step: &Step<'_>, write: &Write) -> bool {
-        let (request, locks) = (&write.request, self.log.locks());
+    fn must_defer(&self, step: &Step<'_>, writer: &Writer, write: &Write) -> bool {
+        let (request, locks) = (&write.request, &self.locks);
         let has_several_keys = request.ops.len() + request.preconditions.len() > 1;
         let meets_lock = || {
             let wanted = Wanted::of(request);
-            let unsharable = || self.unsharable_keys(step, &wanted, &request.ops);
+            let unsharable = || self.unsharable_keys(step, writer, &wanted, &request.ops);
             locks.would_wait(&wanted) || unsharable().iter().any(|key| locks.is_held(key))
         };
         (has_several_keys && self.spans_shards(step.local, step.context, request.keys()))
@@ -61,61 +96,57 @@ impl Primary {
         context: &Context<'_>,
         keys: impl Iterator<Item = &'a Bytes>,
     ) -> bool {
-        let layout = self.transactions.layout(local, context);
+        let layout = self.outbox.layout(local, context);
         layout.is_some_and(|layout| layout.spans_shards(keys))
     }
 
     /// Starts a transaction, or queues a write. The request has passed the checks for a new one.
-    pub(in crate::shard::primary) fn defer_write(&mut self, step: &mut Step<'_>, write: Write) {
+    fn defer_write(&mut self, step: &mut Step<'_>, writer: &Writer, write: Write) {
         if self.spans_shards(step.local, step.context, write.request.keys()) {
-            return self.coordinate_write(step, write);
+            return self.coordinate_write(step, writer, write);
         }
         let bytes = with_overhead(write.request.size());
         let wanted = Wanted::of(&write.request);
-        if !self.may_queue(step.local, step.now, &wanted, Some(write.deadline)) {
+        if !self.may_queue(step, writer, &wanted, Some(write.deadline)) {
             return refuse(write.caller, too_many_waiting(), step.out);
         }
         self.enqueue(Owner::Write(Box::new(write)), wanted, bytes);
     }
 
-    /// Gives the orphan that has just met a lock a place in the queues, because a busy key is never free by chance.
-    pub(in crate::shard::primary) fn queue_orphan(
-        &mut self,
-        local: &LocalReplica,
-        now: Instant,
-        has_progressed: bool,
-    ) {
-        if let Some(turn) = self.transactions.orphan.take_if(|_| has_progressed) {
-            self.release(local, turn.ticket);
-        }
-        let until = now + local.interval().scale(ORPHAN_INTERVALS_MAX, 1);
-        match (
-            self.reconciler.blocked.take(),
-            &mut self.transactions.orphan,
-        ) {
-            (Some((orphan, wanted)), None) => {
-                let ticket = self.enqueue(Owner::Orphan, wanted, 0);
-                self.transactions.orphan = Some(OrphanTurn {
-                    orphan,
+    /// Gives an orphan a place in the queues of its keys, because a busy key is never free by chance.
+    pub fn queue_orphan(&mut self, step: &Step<'_>, blocked: BlockedOrphan) {
+        let until = step.now + step.interval().scale(ORPHAN_INTERVALS_MAX, 1);
+        match &mut self.orphan {
+            None => {
+                let ticket = self.enqueue(Owner::Orphan, blocked.wanted, 0);
+                self.orphan = Some(OrphanTurn {
+                    orphan: blocked.position,
                     ticket,
                     until,
                 });
             }
-            (Some((orphan, _)), Some(turn)) if turn.orphan == orphan => turn.until = until,
-            _ => {}
+            Some(turn) if turn.orphan == blocked.position => turn.until = until,
+            Some(_) => {}
+        }
+    }
+
+    pub fn end_orphan_turn(&mut self, local: &LocalReplica) {
+        if let Some(turn) = self.orphan.take() {
+            self.release(local, turn.ticket);
         }
     }
 
     pub(super) fn grant_write(
         &mut self,
         step: &mut Step<'_>,
+        writer: &mut Writer,
         ticket: Ticket,
     ) -> Result<bool, StoreError> {
-        if !self.may_log(step) {
+        if !writer.may_log(step) {
             return Ok(false);
         }
         if let Some(Owner::Write(write)) = self.release(step.local, ticket) {
-            self.run_write(step, *write)?;
+            writer.run_write(step, &self.locks, *write)?;
         }
         Ok(true)
     }
@@ -128,8 +159,7 @@ impl Primary {
         context: &Context<'_>,
         keys: &[Bytes],
     ) -> bool {
-        let state = &self.transactions;
-        let is_finishing = state.parts.is_finishing(local);
+        let is_finishing = self.parts.is_finishing(local);
         let is_stale = |key: &Bytes| {
             self.has_intent_on(key) || (is_finishing && local.has_uncommitted_write(key))
         };
@@ -137,39 +167,43 @@ impl Primary {
             [] => is_finishing || self.writing_intent_before(Ticket(u64::MAX), None).is_some(),
             keys => keys.iter().any(is_stale),
         };
-        state.is_unreadable
-            || (keys.len() > 1 && self.spans_shards(local, context, keys.iter()))
-            || ((is_finishing || !self.log.locks().is_empty()) && meets_intent())
+        (keys.len() > 1 && self.spans_shards(local, context, keys.iter()))
+            || ((is_finishing || !self.locks.is_empty()) && meets_intent())
     }
 
     /// Whether an intent may write the key.
     fn has_intent_on(&self, key: &[u8]) -> bool {
-        let is_part = |it| matches!(self.transactions.owners.get(it), Some(Owner::Part(_)));
-        let holders = self.log.locks().holders(key);
+        let is_part = |it| matches!(self.owners.get(it), Some(Owner::Part(_)));
+        let holders = self.locks.holders(key);
         holders.is_some_and(|(access, it)| access != Access::Shared && it.iter().any(is_part))
     }
 
     /// Returns the ticket of the intent that holds the key alone.
     fn exclusive_intent_on(&self, key: &[u8]) -> Option<Ticket> {
-        let (access, holders) = self.log.locks().holders(key)?;
+        let (access, holders) = self.locks.holders(key)?;
         let is_alone = access == Access::Exclusive && holders.len() == 1;
         (is_alone && self.has_intent_on(key)).then(|| holders[0])
     }
 
     /// Serves a read once the transactions allow it.
-    pub fn defer_read(&mut self, step: &mut Step<'_>, read: Read) -> Result<(), StoreError> {
-        let checked = self.check_serving(step.local, step.context);
-        if let Err(failure) = checked.and(self.transactions.check_readable()) {
+    pub fn defer_read(
+        &mut self,
+        step: &mut Step<'_>,
+        writer: &mut Writer,
+        read: Read,
+    ) -> Result<(), StoreError> {
+        let checked = writer.authority.check_serving(step.local, step.context);
+        if let Err(failure) = checked.and(writer.check_locks_known()) {
             reads::refuse(read, failure, step.out);
         } else if self.spans_shards(step.local, step.context, read.keys.iter()) {
-            self.coordinate_read(step, read);
+            self.coordinate_read(step, writer, read);
         } else {
-            self.queue_read(step, step.now, read);
+            self.queue_read(step, writer, read);
         }
-        self.advance_transactions(step)
+        self.advance(step, writer)
     }
 
-    fn queue_read(&mut self, step: &mut Step<'_>, now: Instant, read: Read) {
+    fn queue_read(&mut self, step: &mut Step<'_>, writer: &Writer, read: Read) {
         let intent = match &read.keys[..] {
             [] => self.writing_intent_before(Ticket(u64::MAX), read.range.as_deref()),
             [key] => self.exclusive_intent_on(key),
@@ -179,12 +213,10 @@ impl Primary {
         let has_room = match intent {
             Some(ticket) => {
                 let is_contended = self.barriers_of(ticket).next().is_some();
-                self.has_room_to_wait(
-                    step.local,
-                    self.kind_of_wait(self.log.locks().wanted(ticket), is_contended),
-                )
+                let wait = self.kind_of_wait(self.locks.wanted(ticket), is_contended);
+                self.has_room_to_wait(step.local, writer, wait)
             }
-            None => self.may_queue(step.local, now, &wanted, Some(read.deadline)),
+            None => self.may_queue(step, writer, &wanted, Some(read.deadline)),
         };
         if !has_room {
             reads::refuse(read, too_many_waiting(), step.out);
@@ -198,36 +230,34 @@ impl Primary {
 
     /// Returns the highest ticket below `ticket` whose intent will change objects in the range, or anywhere without a range.
     fn writing_intent_before(&self, ticket: Ticket, range: Option<&ObjectRange>) -> Option<Ticket> {
-        let state = &self.transactions;
         let matters =
             |op: &Op| !matches!(op, Op::Get { .. }) && range.is_none_or(|it| it.contains(op.key()));
-        let mut owners = state.owners.range(..ticket).rev();
+        let mut owners = self.owners.range(..ticket).rev();
         owners.find_map(|(ticket, owner)| {
             let Owner::Part(attempt) = owner else {
                 return None;
             };
-            let part = state.parts.get(*attempt);
+            let part = self.parts.get(*attempt);
             (part.intent().is_some() && part.request.ops.iter().any(matters)).then_some(*ticket)
         })
     }
 
     fn barriers_of(&self, ticket: Ticket) -> impl Iterator<Item = (Ticket, Caller)> {
         let of_ticket = (ticket, Caller(0))..=(ticket, Caller(u64::MAX));
-        self.transactions.barriers.range(of_ticket).map(|it| *it.0)
+        self.barriers.range(of_ticket).map(|it| *it.0)
     }
 
     /// Queues the read behind the intent. Without an intent, the read only waits for the commit.
     fn await_intent(&mut self, local: &LocalReplica, read: Read, intent: Option<Ticket>) {
-        let state = &mut self.transactions;
         match intent {
-            Some(ticket) => drop(state.barriers.insert((ticket, read.caller), read)),
-            None => state.after_commit(local, Outgoing::Read(read, None)),
+            Some(ticket) => drop(self.barriers.insert((ticket, read.caller), read)),
+            None => self.outbox.after_commit(local, Outgoing::Read(read, None)),
         }
     }
 
     pub(super) fn wake_barriers(&mut self, local: &LocalReplica, ticket: Ticket) {
         for key in Vec::from_iter(self.barriers_of(ticket)) {
-            let read = self.transactions.barriers.remove(&key);
+            let read = self.barriers.remove(&key);
             let read = read.expect("the key was just found");
             let next = match read.keys.is_empty() {
                 true => self.writing_intent_before(ticket, read.range.as_deref()),
@@ -240,18 +270,20 @@ impl Primary {
     pub(super) fn grant_read(
         &mut self,
         step: &mut Step<'_>,
+        writer: &mut Writer,
         ticket: Ticket,
     ) -> Result<bool, StoreError> {
-        if let Some(Owner::Read(read)) = self.transactions.owners.get(&ticket)
-            && self.is_writable(step)
-            && !(self.has_room(step.local) && delete_due(step, &mut self.log, read.keys.iter())?)
+        if let Some(Owner::Read(read)) = self.owners.get(&ticket)
+            && writer.is_writable(step)
+            && !(writer.has_room(step.local)
+                && delete_due(step, &mut writer.log, &self.locks, read.keys.iter())?)
         {
             return Ok(false);
         }
-        if let Some(Owner::Read(read)) = self.transactions.owners.remove(&ticket) {
-            self.log.locks_mut().hold(ticket);
+        if let Some(Owner::Read(read)) = self.owners.remove(&ticket) {
+            self.locks.hold(ticket);
             let outgoing = Outgoing::Read(*read, Some(ticket));
-            self.transactions.after_commit(step.local, outgoing);
+            self.outbox.after_commit(step.local, outgoing);
         }
         Ok(true)
     }
@@ -274,12 +306,13 @@ impl Primary {
         }
     }
 
-    pub(super) fn expire_waiting(&mut self, step: &mut Step<'_>, now: Instant) {
+    pub(super) fn expire_waiting(&mut self, step: &mut Step<'_>) {
+        let now = step.now;
         let why = "the deadline passed while a transaction across shards had locked a key; this attempt did not run";
         let failure =
             |deadline| (now >= deadline).then(|| Failure::no(Reason::DeadlinePassed, why));
         self.refuse_waiting(step, failure);
-        if let Some(turn) = self.transactions.orphan.take_if(|it| now >= it.until) {
+        if let Some(turn) = self.orphan.take_if(|it| now >= it.until) {
             self.release(step.local, turn.ticket);
         }
     }
@@ -290,28 +323,27 @@ impl Primary {
         step: &mut Step<'_>,
         failure: impl Fn(Instant) -> Option<Failure>,
     ) {
-        let state = &mut self.transactions;
         let mut released = Vec::new();
         let mut is_refused = |read: &Read| {
             let refused =
                 failure(read.deadline).map(|it| reads::refuse(read.clone(), it, step.out));
             refused.is_some()
         };
-        state.barriers.retain(|_, read| !is_refused(read));
-        state.outbox.retain(|(_, _, outgoing)| match outgoing {
+        self.barriers.retain(|_, read| !is_refused(read));
+        self.outbox.retain(|outgoing| match outgoing {
             Outgoing::Read(read, ticket) if is_refused(read) => {
                 released.extend(*ticket);
                 false
             }
             _ => true,
         });
-        for (ticket, owner) in &state.owners {
+        for (ticket, owner) in &self.owners {
             match owner {
                 Owner::Read(read) if is_refused(read) => released.push(*ticket),
                 _ => {}
             }
         }
-        for (ticket, owner) in &state.owners {
+        for (ticket, owner) in &self.owners {
             if let Owner::Write(write) = owner
                 && let Some(failure) = failure(write.deadline)
             {

@@ -11,30 +11,43 @@
 //! | the primary's log begins after the divergence point, or the checksums differ | undoes such records too, and then receives a snapshot |
 //! | it cannot undo its records, because an object is damaged | still keeps them as orphans, and receives a snapshot |
 
-use super::delta::Offer;
-use super::replication::Feed;
-use super::{Primary, StepDown, snapshot};
+use super::Followers;
 use crate::shard::local::LocalReplica;
 use crate::shard::message::{Branch, BranchMode, Message, Reject, Subscribe};
+use crate::shard::primary::authority::Authority;
+use crate::shard::primary::delta::Offer;
+use crate::shard::primary::log::Log;
+use crate::shard::primary::replication::Feed;
+use crate::shard::primary::snapshot;
 use crate::shard::step::Step;
 use crate::store::{SnapshotProgress, StoreError};
 use understudy_proto::{NodeId, ReplicaId};
 
-impl Primary {
-    pub(super) fn on_subscribe(
+/// The state of a follower's subscription after a step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum CatchUp {
+    /// The follower was sent the divergence point. The caller must send records, and handle the follower's progress.
+    Branched,
+    /// The follower receives chunks, or has to repeat its subscription.
+    Pending,
+}
+
+impl Followers {
+    pub fn on_subscribe(
         &mut self,
         step: &mut Step<'_>,
+        log: &mut Log,
+        authority: &Authority,
         from: NodeId,
         subscribe: Subscribe,
-    ) -> Result<(), StepDown> {
-        self.log
-            .set_format(step.clients.replication_format(step.shard()));
-        let (epoch, replica) = (self.epoch(), subscribe.copy);
+    ) -> Result<CatchUp, StoreError> {
+        log.set_format(step.clients.replication_format(step.shard()));
+        let (epoch, replica) = (log.epoch(), subscribe.copy);
         if subscribe.epoch < epoch {
             step.send(from, Message::Reject(Reject { epoch }));
-            return Ok(());
+            return Ok(CatchUp::Pending);
         }
-        let is_ready = self.serving || step.local.is_in_sync();
+        let is_ready = authority.is_serving() || step.local.is_in_sync();
         // A reordered, older subscription must not replace the one that the follower is listening to.
         let is_stale = self.streams.is_stale(replica, subscribe.stream);
         if subscribe.epoch > epoch
@@ -42,16 +55,13 @@ impl Primary {
             || !is_ready
             || is_stale
         {
-            return Ok(());
+            return Ok(CatchUp::Pending);
         }
-        let progress = match &subscribe.copying {
-            None | Some(SnapshotProgress::Records) => {
-                return self.respond_to_subscription(step, subscribe, true);
-            }
-            Some(_) if is_replica_outdated(step.local, &subscribe) => {
-                return self.respond_to_subscription(step, subscribe, true);
-            }
-            Some(progress) => progress.clone(),
+        let needs_chunks = |progress: &SnapshotProgress| {
+            *progress != SnapshotProgress::Records && !is_replica_outdated(step.local, &subscribe)
+        };
+        let Some(progress) = subscribe.copying.clone().filter(needs_chunks) else {
+            return self.respond_to_subscription(step, log, subscribe, authority.is_serving());
         };
         let since = subscribe.delta_since;
         self.scrubs.update_rebuild(replica, since.is_none());
@@ -63,11 +73,11 @@ impl Primary {
             if !sent.is_some_and(|it| it.is_in_flight(step, answered, &progress)) {
                 self.streams.request_chunk(replica, progress);
             }
-            return Ok(self.send_chunks(step)?);
+            return self.send_chunks(step, log).map(|()| CatchUp::Pending);
         };
-        match self.deltas.resume(step, &self.log, &subscribe, since)? {
-            true => self.advance_delta(step, replica),
-            false => Ok(()),
+        match self.deltas.resume(step, log, &subscribe, since)? {
+            true => self.advance_delta(step, log, replica),
+            false => Ok(CatchUp::Pending),
         }
     }
 
@@ -76,16 +86,17 @@ impl Primary {
         self.tracker.on_subscribe(subscribe, feed);
     }
 
-    /// Sends a follower the divergence point and the catch-up mode, and starts sending data. `allow_delta` permits a
+    /// Sends a follower the divergence point and the catch-up mode, or starts its delta. `allow_delta` permits a
     /// delta instead of records.
     fn respond_to_subscription(
         &mut self,
         step: &mut Step<'_>,
+        log: &mut Log,
         subscribe: Subscribe,
         allow_delta: bool,
-    ) -> Result<(), StepDown> {
+    ) -> Result<CatchUp, StoreError> {
         let replica = subscribe.copy;
-        let (cut, mut mode) = self.log.compare_logs(step, &subscribe)?;
+        let (cut, mut mode) = log.compare_logs(step, &subscribe)?;
         // A follower that failed a scrub must be rebuilt: its objects are no base for records or a delta.
         let is_rebuilding = subscribe.copying.is_some() && subscribe.delta_since.is_none();
         // A member of the in-sync set keeps its contents until the managers can do without it.
@@ -95,9 +106,9 @@ impl Primary {
         if sends_records && self.scrubs.update_rebuild(replica, is_rebuilding) && may_rebuild {
             mode = BranchMode::Rebuild;
         }
-        let (log, tracker) = (&self.log, &self.tracker);
+        let tracker = &self.tracker;
         let held = self.trimming.held_for_transfer(step, log, tracker);
-        let allow_delta = allow_delta && self.serving && held.is_none();
+        let allow_delta = allow_delta && held.is_none();
         let offer = match allow_delta && mode == BranchMode::Records {
             true => self.deltas.offer(step, log, tracker, &subscribe)?,
             false => Offer::Records,
@@ -105,7 +116,7 @@ impl Primary {
         let feed = match offer {
             Offer::Delta | Offer::Later => {
                 self.register(step.local, &subscribe, Feed::Chunks);
-                return self.advance_delta(step, replica);
+                return self.advance_delta(step, log, replica);
             }
             Offer::RecordsForNow => Feed::RecordsForNow,
             Offer::Records => Feed::Records,
@@ -119,38 +130,48 @@ impl Primary {
             self.joining.on_rebuild(step, replica);
         }
         let branch = Branch {
-            epoch: self.epoch(),
+            epoch: log.epoch(),
             stream: subscribe.stream,
             cut,
             mode,
         };
         step.send(replica.node, Message::Branch(branch));
-        self.replicate(step)?;
-        self.on_follower_progress(step)
+        Ok(CatchUp::Branched)
     }
 
     // ---- followers that are far behind
 
-    pub(super) fn send_chunks(&mut self, step: &mut Step<'_>) -> Result<(), StoreError> {
-        let (log, tracker, trimming) = (&self.log, &self.tracker, &self.trimming);
-        let streams = &mut self.streams;
-        snapshot::send_chunks(step, log, tracker, trimming, streams)
+    pub fn send_chunks(&mut self, step: &mut Step<'_>, log: &Log) -> Result<(), StoreError> {
+        snapshot::send_chunks(step, log, &self.tracker, &self.trimming, &mut self.streams)
     }
 
-    /// Runs one step of each delta in progress.
-    pub(super) fn advance_deltas(&mut self, step: &mut Step<'_>) -> Result<(), StepDown> {
-        for replica in self.deltas.copies() {
-            self.advance_delta(step, replica)?;
-        }
+    pub fn delta_scans(&self) -> usize {
+        self.deltas.running()
+    }
+
+    pub fn set_other_delta_scans(&mut self, scans: usize) {
+        self.deltas.set_other_scans(scans);
+    }
+
+    /// Returns the followers whose delta needs a call of `advance_delta`.
+    pub fn awaiting_deltas(&self) -> Vec<ReplicaId> {
+        self.deltas.copies()
+    }
+
+    pub fn withdraw_delta_demotions(&mut self, step: &mut Step<'_>) {
         self.deltas.withdraw_demotions(step);
-        Ok(())
     }
 
-    fn advance_delta(&mut self, step: &mut Step<'_>, replica: ReplicaId) -> Result<(), StepDown> {
-        let (log, tracker) = (&self.log, &self.tracker);
-        match self.deltas.advance(step, log, tracker, replica)? {
-            Some(subscribe) => self.respond_to_subscription(step, subscribe, false),
-            None => Ok(()),
+    /// Runs one step of a follower's delta.
+    pub fn advance_delta(
+        &mut self,
+        step: &mut Step<'_>,
+        log: &mut Log,
+        replica: ReplicaId,
+    ) -> Result<CatchUp, StoreError> {
+        match self.deltas.advance(step, log, &self.tracker, replica)? {
+            Some(subscribe) => self.respond_to_subscription(step, log, subscribe, false),
+            None => Ok(CatchUp::Pending),
         }
     }
 }
