@@ -132,10 +132,7 @@ impl Replica {
                     .local
                     .try_assignment()
                     .map(|assignment| self.local.assigned_role(assignment));
-                let needs_epoch = matches!(
-                    assigned,
-                    Some(AssignedRole::Primary | AssignedRole::FormerProcess)
-                );
+                let needs_epoch = assigned.is_some_and(AssignedRole::names_primary);
                 needs_epoch.then_some(self.dispatcher.next_request)
             }
         }
@@ -241,10 +238,7 @@ impl Dispatcher {
         step.local.adopt_inherited(step.context, step.out)?;
         if epoch < step.local.promised() {
             // The replica is sealed for a later epoch, so this assignment is obsolete or soon will be.
-            if matches!(
-                assigned,
-                AssignedRole::Primary | AssignedRole::FormerProcess
-            ) {
+            if assigned.names_primary() {
                 self.next_request = step.now;
             }
             self.become_idle(step);
@@ -545,11 +539,7 @@ impl Dispatcher {
             return;
         };
         let assigned = step.local.assigned_role(assignment);
-        if matches!(
-            assigned,
-            AssignedRole::Primary | AssignedRole::FormerProcess
-        ) && step.now >= self.next_request
-        {
+        if assigned.names_primary() && step.now >= self.next_request {
             step.out.push(Effect::Request(AssignmentRequest::NewEpoch {
                 epoch: assignment.epoch,
             }));

@@ -5,10 +5,12 @@ use super::local::LocalReplica;
 use super::message::Message;
 use crate::dedup::DedupEntry;
 use crate::object::Object;
+use crate::record::LogEntry;
 use crate::store::StoreError;
 use crate::time::Duration;
+use bytes::Bytes;
 use std::ops::Deref;
-use understudy_proto::{NodeId, RequestId, ShardId};
+use understudy_proto::{Epoch, NodeId, RequestId, ShardId};
 
 /// A function that takes `&Step` neither changes `local` nor emits an effect. The queries that a driver makes between
 /// steps take the replica and the context separately, because they have no step.
@@ -43,6 +45,16 @@ impl Step<'_> {
     /// See [`LocalReplica::dedup`].
     pub fn dedup(&self, id: RequestId) -> Result<Option<(u64, DedupEntry)>, StoreError> {
         self.local.dedup(self.context, id)
+    }
+
+    /// See [`LocalReplica::committed_with_prefix`].
+    pub fn committed_with_prefix(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Object)>, StoreError> {
+        self.local.committed_with_prefix(self.context, prefix)
+    }
+
+    /// See [`LocalReplica::build_record`].
+    pub fn build_record<B>(&self, epoch: Epoch, body: B) -> LogEntry<B> {
+        self.local.build_record(self.context, epoch, body)
     }
 
     /// See [`LocalReplica::ignore_if_damaged`].

@@ -130,6 +130,13 @@ pub enum AssignedRole {
     Unassigned,
 }
 
+impl AssignedRole {
+    /// Whether the assignment names this store as primary, in this process or an earlier one.
+    pub fn names_primary(self) -> bool {
+        matches!(self, AssignedRole::Primary | AssignedRole::FormerProcess)
+    }
+}
+
 impl LocalReplica {
     /// Creates the replica from its state on disk.
     pub fn open(

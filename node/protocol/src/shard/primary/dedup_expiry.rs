@@ -64,9 +64,9 @@ pub struct DedupExpiry {
     /// The clients that are due for a scan, each listed at most once.
     due: VecDeque<ClientId>,
     scan: Option<ClientScan>,
-    /// The cursor of the sweep over all clients: the last client visited, or `Some(None)` at the start. `None` while
-    /// waiting for `next_sweep`.
-    sweep: Option<Option<ClientId>>,
+    /// The cursor of the sweep over all clients: the last client visited, or `sweep_start()`. `None` while waiting for
+    /// `next_sweep`.
+    sweep: Option<ClientId>,
     next_sweep: Instant,
     /// Whether the sweep supplied the last client. The sweep and the due clients alternate.
     swept_last: bool,
@@ -130,7 +130,7 @@ impl DedupExpiry {
             activity: BTreeMap::new(),
             due: VecDeque::new(),
             scan: None,
-            sweep: Some(None),
+            sweep: Some(sweep_start()),
             next_sweep: now,
             swept_last: false,
             ages: VecDeque::from([(position, now)]),
@@ -184,7 +184,7 @@ impl DedupExpiry {
     /// Starts a sweep that expires the entries up to `version` of the clients that the rule names.
     pub fn on_compacted(&mut self, version: Version, rule: CompactionRule) {
         self.compacted = Some((version, rule));
-        self.sweep = Some(None);
+        self.sweep = Some(sweep_start());
     }
 
     pub fn is_sweeping(&self) -> bool {
@@ -283,7 +283,7 @@ impl DedupExpiry {
             return Ok(Some(scan));
         }
         if self.sweep.is_none() && step.now >= self.next_sweep {
-            self.sweep = Some(None);
+            self.sweep = Some(sweep_start());
         }
         let sweeps = !self.swept_last || self.due.is_empty();
         self.swept_last = sweeps;
@@ -315,8 +315,7 @@ impl DedupExpiry {
         let mut bytes = SWEEP_PAGE_BYTES;
         while let Some(after) = self.sweep {
             let last = RequestId {
-                // The shard's own state sorts before all clients.
-                client: after.unwrap_or(shard_state_id().client),
+                client: after,
                 sequence: Sequence(u64::MAX),
             };
             let page = step
@@ -333,7 +332,7 @@ impl DedupExpiry {
                     is_done = true;
                     break;
                 }
-                self.sweep = Some(Some(client));
+                self.sweep = Some(client);
                 if is_partial || self.needs_scan(step.context, entries) {
                     return Ok(Some(client));
                 }
@@ -475,7 +474,7 @@ impl DedupExpiry {
         if self.activity.len() > ACTIVE_MAX {
             self.activity.clear();
             self.due.clear();
-            self.sweep.get_or_insert(None);
+            self.sweep.get_or_insert(sweep_start());
         }
     }
 
@@ -551,6 +550,11 @@ impl ClientScan {
         let excess = self.count.saturating_sub(u64::from(retention.entries));
         self.ended || sequence <= self.mark || expired < excess || entry.position <= old
     }
+}
+
+/// Returns the id of the shard's own state, which sorts before all clients.
+fn sweep_start() -> ClientId {
+    shard_state_id().client
 }
 
 /// Returns the position up to which entries may expire: they are visible, and not after the oldest open cut.

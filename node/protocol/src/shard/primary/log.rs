@@ -92,9 +92,7 @@ impl Log {
             "{}: cannot start epoch {epoch}: the log already ends at {old_end}",
             step.shard()
         );
-        let record = step
-            .local
-            .build_record(step.context, epoch, Body::EpochStart);
+        let record = step.build_record(epoch, Body::EpochStart);
         let encoded = record.encode();
         let batch =
             step.local

@@ -28,8 +28,8 @@
 //! - `lease` maintains the lease from the witnesses, and `commit` the commit point and the in-sync set. Both track
 //!   their requests to the managers in `additions`. `pulses` schedules the heartbeats.
 //! - `replication` streams records, using `cached_record` for the wire forms and `window` for flow control.
-//!   `snapshot` and `delta` serve followers that are far behind, and `sent_chunk` avoids
-//!   resending their chunks. `joining` decides when a joining replica becomes a secondary.
+//!   `snapshot` and `delta` serve followers that are far behind, and `sent_chunk` avoids resending their chunks.
+//!   `joining` decides when a joining replica becomes a secondary.
 //! - `reconcile` decides the outcome of each orphan, using `later_writes` for recent deletes, `same_effect` for
 //!   duplicates, and `reconciled` for a follower's progress.
 //! - `scrub` compares the replicas' objects. `hand_over` performs a planned change of primary.

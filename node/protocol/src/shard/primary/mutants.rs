@@ -55,7 +55,7 @@ pub fn is_past_deadline(passed: bool) -> bool {
 }
 
 /// Returns whether the response's record is durable (in_sync: committed).
-// in responses.rs: let settled = `local.is_settled(batch, answer.pair)`;
+// in responses.rs: let settled = `local.is_settled(batch, response.pair)`;
 pub fn may_be_answered(is_settled: bool) -> bool {
     is_settled || Mutant::AnswerBeforePersisting.on()
 }

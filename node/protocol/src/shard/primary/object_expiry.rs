@@ -350,9 +350,7 @@ fn delete_next_due<'a>(
     }
     let objects = body.ops.len();
     step.out.push(Effect::Expired(objects));
-    let record =
-        step.local
-            .build_record(step.context, position.epoch, Body::Request(Box::new(body)));
+    let record = step.build_record(position.epoch, Body::Request(Box::new(body)));
     Ok(Some(Logged {
         batch: log.append(step, record, written),
         position,

@@ -143,23 +143,22 @@ impl ResponseQueue {
         !self.awaiting_acks.is_empty()
     }
 
-    /// Queues the response to a write whose record is in `batch`. Returns true if the record is already durable
-    /// (`in_sync`: committed).
+    /// Queues the response to a write. Returns true if the record is already durable (`in_sync`: committed).
     pub fn push(
         &mut self,
         local: &LocalReplica,
         reply_to: ReplyTo,
-        batch: u64,
-        answer: WriteResponse,
+        logged: LoggedResponse,
     ) -> bool {
+        let LoggedResponse { batch, response } = logged;
         let in_sync = local.is_in_sync();
-        let settled = local.is_settled(batch, answer.pair);
-        let bytes = answer.outcome.size();
+        let settled = local.is_settled(batch, response.pair);
+        let bytes = response.outcome.size();
         self.bytes += bytes;
         let pending = PendingResponse {
             batch,
             caller: reply_to.caller,
-            response: answer,
+            response,
             bytes,
             acks: reply_to.acks,
             in_sync,
@@ -190,7 +189,7 @@ impl ResponseQueue {
     }
 
     /// Sends the responses whose conditions are met. The caller must hold the lease.
-    pub fn send_ready(&mut self, step: &mut Step<'_>, tracker: &Tracker, now: Instant) {
+    pub fn send_ready(&mut self, step: &mut Step<'_>, tracker: &Tracker) {
         let is_settled =
             |front: &PendingResponse| step.local.is_settled(front.batch, front.response.pair);
         while self.unsettled.front().is_some_and(is_settled) {
@@ -205,7 +204,7 @@ impl ResponseQueue {
         }
         for pending in std::mem::take(&mut self.awaiting_acks) {
             let has_acks = pending.has_required_acks(step.local, tracker);
-            if has_acks || now >= pending.deadline {
+            if has_acks || step.now >= pending.deadline {
                 self.bytes -= pending.bytes;
                 step.out
                     .push(pending.into_reply(step.local, tracker, has_acks));

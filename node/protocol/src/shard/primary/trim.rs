@@ -140,11 +140,7 @@ impl Trimming {
         log: &Log,
         tracker: &Tracker,
     ) -> Option<LogPosition> {
-        if step
-            .local
-            .in_sync_set()
-            .is_some_and(|set| !set.can_commit())
-        {
+        if step.local.too_few_in_sync() {
             return None;
         }
         let holds = current_holds(step, tracker);

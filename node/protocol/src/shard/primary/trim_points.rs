@@ -21,14 +21,22 @@ const COUNT_BYTES: (u64, u64) = (512 * 1024, 4 * 1024 * 1024);
 #[derive(Debug)]
 pub struct TrimPoints {
     inherited: InheritedLog,
-    /// The points of this epoch: a position, the bytes logged in this epoch up to it, and the wall-clock time.
-    points: VecDeque<(LogPosition, u64, u64)>,
+    points: VecDeque<OwnPoint>,
     /// The number of bytes logged in this epoch.
     bytes: u64,
     /// The value of `bytes` at the last measuring step.
     measured_at_bytes: u64,
     /// The number of logged bytes after which a new point is added.
     step_bytes: u64,
+}
+
+/// A trim point of this epoch.
+#[derive(Debug)]
+struct OwnPoint {
+    position: LogPosition,
+    /// The bytes logged in this epoch up to the point.
+    bytes_upto: u64,
+    written_ms: u64,
 }
 
 /// A trim point, with the current size of the log after it.
@@ -51,7 +59,11 @@ impl TrimPoints {
     ) -> Self {
         TrimPoints {
             inherited: InheritedLog::new(base, end),
-            points: VecDeque::from([(start, 0, wall_ms)]),
+            points: VecDeque::from([OwnPoint {
+                position: start,
+                bytes_upto: 0,
+                written_ms: wall_ms,
+            }]),
             bytes: 0,
             step_bytes,
             measured_at_bytes: 0,
@@ -71,24 +83,27 @@ impl TrimPoints {
 
     pub fn on_logged(&mut self, position: LogPosition, bytes: usize, wall_ms: u64) {
         self.bytes += bytes as u64;
-        if self.points.back().is_none_or(|(_, upto, at)| {
-            self.bytes - upto >= self.step_bytes || wall_ms.saturating_sub(*at) >= POINT_MS
-        }) {
-            self.points.push_back((position, self.bytes, wall_ms));
+        let is_far = |last: &OwnPoint| {
+            self.bytes - last.bytes_upto >= self.step_bytes
+                || wall_ms.saturating_sub(last.written_ms) >= POINT_MS
+        };
+        if self.points.back().is_none_or(is_far) {
+            self.points.push_back(OwnPoint {
+                position,
+                bytes_upto: self.bytes,
+                written_ms: wall_ms,
+            });
         }
     }
 
     /// Returns all trim points, oldest first.
     fn all_points(&self) -> impl Iterator<Item = TrimPoint> {
         let inherited = self.inherited.points(self.bytes);
-        let written = self
-            .points
-            .iter()
-            .map(|(position, upto, written_ms)| TrimPoint {
-                position: *position,
-                bytes_after: self.bytes - upto,
-                written_ms: *written_ms,
-            });
+        let written = self.points.iter().map(|it| TrimPoint {
+            position: it.position,
+            bytes_after: self.bytes - it.bytes_upto,
+            written_ms: it.written_ms,
+        });
         inherited.chain(written)
     }
 
@@ -138,11 +153,11 @@ impl TrimPoints {
         let point = |index: usize| {
             self.points
                 .get(index)
-                .map(|(at, upto, _)| (at.version, *upto))
+                .map(|it| (it.position.version, it.bytes_upto))
         };
         let next = self
             .points
-            .partition_point(|(at, ..)| at.version <= version);
+            .partition_point(|it| it.position.version <= version);
         let previous = next.checked_sub(1).and_then(point);
         let (from, from_bytes) = previous.unwrap_or((inherited_end.version, 0));
         let (to, to_bytes) = point(next).unwrap_or((end, self.bytes));
@@ -153,11 +168,7 @@ impl TrimPoints {
     /// Drops the points up to `base`, to which the log was trimmed.
     pub fn on_trimmed(&mut self, base: LogPosition) {
         self.inherited.on_trimmed(base);
-        while self
-            .points
-            .front()
-            .is_some_and(|(point, _, _)| *point <= base)
-        {
+        while self.points.front().is_some_and(|it| it.position <= base) {
             self.points.pop_front();
         }
     }

@@ -309,12 +309,9 @@ fn duplicate_response(
         let why = "a failover cut off this write, and it is not known whether it was applied afterwards; it will not run again";
         return Err(Failure::unknown(Reason::RequestExpired, why).into());
     }
-    let mut answer = new_response(entry.outcome, entry.position);
-    (answer.duplicate, answer.fate) = (true, fate);
-    Ok(LoggedResponse {
-        batch,
-        response: answer,
-    })
+    let mut response = new_response(entry.outcome, entry.position);
+    (response.duplicate, response.fate) = (true, fate);
+    Ok(LoggedResponse { batch, response })
 }
 
 // ---- new requests
@@ -437,7 +434,7 @@ fn execute_and_log(
     let (mut body, written) = match (call_result, plain_key) {
         (None, Some(key)) if log.takes_plain_puts() => {
             let mut before = step.newest(&key)?;
-            let header = step.local.build_record(step.context, position.epoch, ());
+            let header = step.build_record(position.epoch, ());
             if let Some(put) = PlainPut::run(&header, &request, before.as_ref()) {
                 return Ok(log_put(step, log, put)?);
             }
@@ -464,19 +461,14 @@ fn execute_and_log(
     if let Some(failure) = reject(step.stored.disk_space(), &body) {
         return Err(failure.into());
     }
-    let answer = new_response(body.outcome.clone(), position);
+    let response = new_response(body.outcome.clone(), position);
     let fate = fate_record(step, &body)?;
-    let record =
-        step.local
-            .build_record(step.context, position.epoch, Body::Request(Box::new(body)));
+    let record = step.build_record(position.epoch, Body::Request(Box::new(body)));
     let batch = log.append(step, record, written);
     if let Some(fate) = fate {
         log.append_own(step, fate, Written::default());
     }
-    Ok(LoggedResponse {
-        batch,
-        response: answer,
-    })
+    Ok(LoggedResponse { batch, response })
 }
 
 /// Makes the outcome say so if a bound has just failed because the value is no counter.

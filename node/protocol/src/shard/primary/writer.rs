@@ -184,10 +184,7 @@ impl Writer {
             };
         };
         let is_new = !logged.response.duplicate;
-        if self
-            .responses
-            .push(step.local, reply_to, logged.batch, logged.response)
-        {
+        if self.responses.push(step.local, reply_to, logged) {
             self.send_responses(step);
         }
         if is_new && step.local.is_in_sync() {
@@ -198,9 +195,8 @@ impl Writer {
 
     /// Queues the response to a write whose record another part has logged.
     pub fn queue_response(&mut self, local: &LocalReplica, write: &Write, logged: LoggedResponse) {
-        let LoggedResponse { batch, response } = logged;
-        self.responses
-            .push(local, ReplyTo::for_write(write), batch, response);
+        let reply_to = ReplyTo::for_write(write);
+        self.responses.push(local, reply_to, logged);
     }
 
     /// Sends the responses that are ready, if the primary holds its lease.
@@ -208,8 +204,7 @@ impl Writer {
         let has_work =
             self.responses.has_settled(step.local) || self.distribution.waiting_callers() > 0;
         if has_work && self.authority.may_respond(step) {
-            self.responses
-                .send_ready(step, self.followers.tracker(), step.now);
+            self.responses.send_ready(step, self.followers.tracker());
             self.distribution.send_ready(step);
         }
     }
@@ -364,8 +359,8 @@ impl Writer {
         let log = &mut self.log;
         while let Some((update, responses)) = self.distribution.decide(step, log)? {
             self.expiry.on_decided(update);
-            for (reply_to, LoggedResponse { batch, response }) in responses {
-                self.responses.push(step.local, reply_to, batch, response);
+            for (reply_to, logged) in responses {
+                self.responses.push(step.local, reply_to, logged);
             }
         }
         self.replicate(step)

@@ -44,13 +44,14 @@ mod subscribers;
 
 use super::log::Log;
 use super::responses::{LoggedResponse, ReplyTo};
+use super::write::new_response;
 use crate::consent::{Consent, OPEN_PREFIX, OpenUpdate, SUBSCRIBER_PREFIX, Subscriber, open_key};
 use crate::evaluate::perform;
 use crate::features::Feature;
 use crate::outcome::Outcome;
 use crate::record::Record;
 use crate::request::Op;
-use crate::shard::effect::{Caller, DurabilityLevel, Effect, SubscriberCall, Write, WriteResponse};
+use crate::shard::effect::{Caller, Effect, SubscriberCall, Write};
 use crate::shard::local::disk_space::{reject_growth, space_for_outcome};
 use crate::shard::local::storage_failure;
 use crate::shard::primary::own_records::{append, log_internal};
@@ -59,7 +60,7 @@ use crate::shard::subscriber_call::{DistributionReport, SubscriberReply, Subscri
 use crate::store::{DiskSpace, StoreError};
 use crate::time::{Duration, Instant};
 use bytes::Bytes;
-use open_updates::OpenUpdates;
+use open_updates::{OpenUpdates, WaitingWrite};
 use prefixes::Prefixes;
 use records::{build_outcome, outcome_fits};
 use std::collections::VecDeque;
@@ -116,18 +117,12 @@ impl Distribution {
 
     fn read_from_store(&mut self, step: &Step<'_>) -> Result<(), StoreError> {
         let corrupt = |malformed| StoreError::Corrupt(format!("{}: {malformed}", step.shard()));
-        for (key, object) in step
-            .local
-            .committed_with_prefix(step.context, SUBSCRIBER_PREFIX)?
-        {
+        for (key, object) in step.committed_with_prefix(SUBSCRIBER_PREFIX)? {
             let (id, subscriber) = Subscriber::of_object(&key, &object).map_err(corrupt)?;
             let since = object.last.pair;
             self.subscribers.add(id, subscriber, since, step.now);
         }
-        for (key, object) in step
-            .local
-            .committed_with_prefix(step.context, OPEN_PREFIX)?
-        {
+        for (key, object) in step.committed_with_prefix(OPEN_PREFIX)? {
             let (id, update) = OpenUpdate::of_object(&key, &object).map_err(corrupt)?;
             self.add_open((id, object.last.pair), &update, step.now);
         }
@@ -216,10 +211,7 @@ impl Distribution {
                 ))),
             },
         };
-        let reply = |answer| Effect::SubscriberResponse {
-            caller,
-            response: answer,
-        };
+        let reply = |response| Effect::SubscriberResponse { caller, response };
         step.out.extend(answer.map(reply));
     }
 
@@ -284,9 +276,9 @@ impl Distribution {
     pub fn join(&mut self, write: &Write) -> Option<Result<(), Failure>> {
         let result = self.open.find(&write.request)?;
         if result.is_ok() {
-            let reply_to = ReplyTo::for_write(write);
-            // The last argument marks the caller as a retry.
-            self.open.add_caller(write.request.id, reply_to, true);
+            let (reply_to, is_retry) = (ReplyTo::for_write(write), true);
+            let waiting = WaitingWrite { reply_to, is_retry };
+            self.open.add_caller(write.request.id, waiting);
         }
         Some(result)
     }
@@ -370,8 +362,9 @@ impl Distribution {
             return Ok(Opening::Refused(failure));
         }
         self.add_open((id, position), &update, step.now);
-        // The last argument marks the caller as the first attempt, not a retry.
-        self.open.add_caller(id, ReplyTo::for_write(write), false);
+        let (reply_to, is_retry) = (ReplyTo::for_write(write), false);
+        self.open
+            .add_caller(id, WaitingWrite { reply_to, is_retry });
         Ok(Opening::Opened)
     }
 
@@ -403,33 +396,17 @@ impl Distribution {
                     continue;
                 }
             }
-            let answer = WriteResponse {
-                outcome: body.outcome.clone(),
-                pair: log.next_position(step.local),
-                duplicate: false,
-                copies_durable: 0,
-                fate: crate::dedup::Fate::InEffect,
-                level: DurabilityLevel::Primary,
-                recorded: true,
-            };
+            let answer = new_response(body.outcome.clone(), log.next_position(step.local));
             let batch = append(step, log, body, written);
             let waiting = self.open.close(update);
             for caller in waiting.cancelled_by {
                 let reply = SubscriberReply::Done;
                 self.replies.push_back((batch, answer.pair, caller, reply));
             }
-            let answers = waiting.callers.into_iter().map(|(reply_to, is_retry)| {
-                let answer = WriteResponse {
-                    duplicate: is_retry,
-                    ..answer.clone()
-                };
-                (
-                    reply_to,
-                    LoggedResponse {
-                        batch,
-                        response: answer,
-                    },
-                )
+            let answers = waiting.writes.into_iter().map(|write| {
+                let mut response = answer.clone();
+                response.duplicate = write.is_retry;
+                (write.reply_to, LoggedResponse { batch, response })
             });
             return Ok(Some((update, answers.collect())));
         }
@@ -511,24 +488,21 @@ impl Distribution {
             let why = "the primary was replaced; retry with the same request id";
             Failure::unknown(Reason::NoLease, why)
         };
-        let (writers, cancelled_by) = self.open.take_callers();
-        for reply_to in writers {
-            reply_to.refuse(failure(), out);
+        let waiters = self.open.take_waiters();
+        for write in waiters.writes {
+            write.reply_to.refuse(failure(), out);
         }
         let settling = self.replies.into_iter().map(|(_, _, caller, _)| caller);
         let callers = self.subscribers.take_callers().chain(settling);
-        for caller in callers.chain(cancelled_by) {
+        for caller in callers.chain(waiters.cancelled_by) {
             refuse(caller, failure(), out);
         }
     }
 }
 
 pub fn refuse(caller: Caller, failure: Failure, out: &mut Vec<Effect>) {
-    let answer = Err(failure);
-    out.push(Effect::SubscriberResponse {
-        caller,
-        response: answer,
-    });
+    let response = Err(failure);
+    out.push(Effect::SubscriberResponse { caller, response });
 }
 
 /// Returns the error for a subscriber change during which the replica failed. Only the next primary knows its outcome.

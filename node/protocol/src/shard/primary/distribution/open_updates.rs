@@ -44,10 +44,7 @@ struct Open {
     space_needed: u64,
     /// Whether this primary cannot apply the update, because data that it needs are damaged.
     unreadable: bool,
-    /// The callers that wait for the outcome, each with a flag for a retry.
-    callers: Vec<(ReplyTo, bool)>,
-    /// The callers that cancelled the update.
-    cancelled_by: Vec<Caller>,
+    waiters: Waiters,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -64,10 +61,16 @@ pub struct Decided {
 }
 
 /// The callers that wait for an update's outcome.
+#[derive(Debug, Default)]
 pub struct Waiters {
-    /// The writers, each with a flag for a retry.
-    pub callers: Vec<(ReplyTo, bool)>,
+    pub writes: Vec<WaitingWrite>,
     pub cancelled_by: Vec<Caller>,
+}
+
+#[derive(Debug)]
+pub struct WaitingWrite {
+    pub reply_to: ReplyTo,
+    pub is_retry: bool,
 }
 
 impl OpenUpdates {
@@ -109,8 +112,7 @@ impl OpenUpdates {
             cancelled: false,
             space_needed: 0,
             unreadable: false,
-            callers: Vec::new(),
-            cancelled_by: Vec::new(),
+            waiters: Waiters::default(),
         };
         self.0.insert(id, open);
     }
@@ -184,13 +186,13 @@ impl OpenUpdates {
     // ---- callers and votes
 
     /// Adds a caller that waits for the update's outcome.
-    pub fn add_caller(&mut self, update: RequestId, reply_to: ReplyTo, is_retry: bool) {
+    pub fn add_caller(&mut self, update: RequestId, write: WaitingWrite) {
         let open = self.0.get_mut(&update).expect("the update is open");
-        open.callers.push((reply_to, is_retry));
+        open.waiters.writes.push(write);
     }
 
     pub fn waiting(&self) -> usize {
-        let callers = |open: &Open| open.callers.len() + open.cancelled_by.len();
+        let callers = |open: &Open| open.waiters.writes.len() + open.waiters.cancelled_by.len();
         self.0.values().map(callers).sum()
     }
 
@@ -228,7 +230,7 @@ impl OpenUpdates {
         };
         open.cancelled = true;
         open.space_needed = 0;
-        open.cancelled_by.push(caller);
+        open.waiters.cancelled_by.push(caller);
         true
     }
 
@@ -271,11 +273,7 @@ impl OpenUpdates {
 
     /// Removes an update whose outcome has been logged, and returns its callers.
     pub fn close(&mut self, update: RequestId) -> Waiters {
-        let open = self.0.remove(&update).expect("the update is open");
-        Waiters {
-            callers: open.callers,
-            cancelled_by: open.cancelled_by,
-        }
+        self.0.remove(&update).expect("the update is open").waiters
     }
 
     /// Responds to the callers whose deadline has passed that the update is still waiting.
@@ -283,7 +281,7 @@ impl OpenUpdates {
         for open in self.0.values_mut() {
             let (consulted, missing, needed) =
                 (open.votes.len(), open.missing(), open.space_needed);
-            open.callers.retain(|(reply_to, _)| {
+            open.waiters.writes.retain(|write| {
                 let failure = || {
                     let why = match needed {
                         _ if open.unreadable => {
@@ -297,20 +295,20 @@ impl OpenUpdates {
                     let why = format!("{why}; retry with the same request id");
                     Failure::unknown(Reason::DeadlinePassed, why)
                 };
-                reply_to.keep_or_expire(now, failure, out)
+                write.reply_to.keep_or_expire(now, failure, out)
             });
         }
     }
 
     /// Removes all updates and returns their callers, when the primary steps down. The next primary resumes the
     /// updates.
-    pub fn take_callers(&mut self) -> (Vec<ReplyTo>, Vec<Caller>) {
-        let (mut callers, mut cancelled_by) = (Vec::new(), Vec::new());
+    pub fn take_waiters(&mut self) -> Waiters {
+        let mut all = Waiters::default();
         for open in std::mem::take(&mut self.0).into_values() {
-            callers.extend(open.callers.into_iter().map(|(reply_to, _)| reply_to));
-            cancelled_by.extend(open.cancelled_by);
+            all.writes.extend(open.waiters.writes);
+            all.cancelled_by.extend(open.waiters.cancelled_by);
         }
-        (callers, cancelled_by)
+        all
     }
 
     pub fn report(&self, now: Instant) -> Vec<OpenReport> {

@@ -41,9 +41,7 @@ pub fn outcome_fits(
     if !matches!(body.outcome, Outcome::Applied(_)) {
         return Ok(false);
     }
-    let record =
-        step.local
-            .build_record(step.context, position.epoch, Body::Request(Box::new(body)));
+    let record = step.build_record(position.epoch, Body::Request(Box::new(body)));
     Ok(record.encode().bytes.len() + GROWTH_MARGIN <= RECORD_BYTES_MAX)
 }
 

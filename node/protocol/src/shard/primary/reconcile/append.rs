@@ -138,9 +138,7 @@ pub fn log_conflict(
     let after = change
         .apply(before.clone(), log.next_position(step.local), body.id)
         .expect("the change was built for this object");
-    let record = step
-        .local
-        .build_record(step.context, log.epoch(), Body::Conflict(Box::new(body)));
+    let record = step.build_record(log.epoch(), Body::Conflict(Box::new(body)));
     if let Some(existing) = &before
         && record.encode().bytes.len() > RECORD_BYTES_MAX
     {

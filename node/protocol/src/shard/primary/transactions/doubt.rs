@@ -40,9 +40,7 @@ pub fn report_part(
     }
     part.keep_only_part();
     let last_writers = part.changes.iter().map(|change| change.before).collect();
-    let mut record = step
-        .local
-        .build_record(step.context, writer.log.epoch(), part);
+    let mut record = step.build_record(writer.log.epoch(), part);
     record.position = intent;
     let conflict = Conflict::new(ConflictReason::Undecidable, record, last_writers);
     let replaced = step.dedup(id)?.map(|(_, entry)| entry);

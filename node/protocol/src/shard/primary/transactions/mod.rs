@@ -266,7 +266,7 @@ impl Transactions {
         self.locks.set_time(step.now);
         loop {
             let result = if let Some(outgoing) = self.outbox.next_committed(step.local) {
-                self.deliver(step, writer, outgoing)
+                self.deliver(step, outgoing)
             } else if self.attempts.has_complete() && writer.may_log(step) {
                 self.decide_next(step, writer)
             } else if let Some(ticket) = self.locks.next_turn() {
@@ -285,15 +285,10 @@ impl Transactions {
         }
     }
 
-    fn deliver(
-        &mut self,
-        step: &mut Step<'_>,
-        writer: &Writer,
-        outgoing: Outgoing,
-    ) -> Result<(), StoreError> {
+    fn deliver(&mut self, step: &mut Step<'_>, outgoing: Outgoing) -> Result<(), StoreError> {
         match outgoing {
             Outgoing::Message(to, kind) => self.outbox.send(step, to, kind),
-            Outgoing::Vote(attempt, ticket) => self.vote(step, writer, attempt, ticket)?,
+            Outgoing::Vote(attempt, ticket) => self.vote(step, attempt, ticket)?,
             Outgoing::ProbeResponse(probe, route) => {
                 let (to, kind) = (Peer::coordinator(probe), Kind::Released { was_held: false });
                 self.outbox.send_on(step, route, to, kind)
@@ -394,9 +389,7 @@ impl Transactions {
 
 /// Returns the content of each slot, with the position of the record that wrote it.
 fn read_stored(step: &Step<'_>) -> Result<Vec<(Slot, LogPosition, Stored)>, StoreError> {
-    let objects = step
-        .local
-        .committed_with_prefix(step.context, TRANSACTION_PREFIX)?;
+    let objects = step.committed_with_prefix(TRANSACTION_PREFIX)?;
     let stored = objects.iter().map(|(key, object)| {
         let (slot, stored) = (Slot::of_key(key)?, Stored::of_object(object)?);
         Ok((slot, object.last.pair, stored))

@@ -156,7 +156,7 @@ pub(super) fn locks_to_resume(wanted: Wanted) -> Wanted {
     }
 }
 
-// in participant.rs: let was_held = `part.and_then(|part| part.receipt(writer.log.epoch())) == Some(receipt)`;
+// in participant.rs: let was_held = `part.and_then(|part| part.receipt()) == Some(receipt)`;
 pub(super) fn was_held(was_held: bool) -> bool {
     was_held || Mutant::ConfirmLostLocks.on()
 }

@@ -13,14 +13,15 @@ use crate::shard::primary::locks::Ticket;
 use crate::time::Instant;
 use crate::transaction::{AttemptId, Slot};
 use std::collections::BTreeMap;
-use understudy_proto::{Epoch, LogPosition, RequestId, Version};
+use understudy_proto::{LogPosition, RequestId};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PartState {
     /// The part is queued for its locks.
     Waiting(Terms),
-    /// The whole transaction only reads, so the part holds its locks only in this primary's memory.
-    Reading,
+    /// The whole transaction only reads, so the part holds its locks only in this primary's memory. No log
+    /// position names these locks, so the receipt consists of the primary's epoch and the ticket, which are unique too.
+    Reading { receipt: LogPosition },
     /// The part holds its locks, and only its coordinator can end it.
     Prepared(LoggedIntent),
 }
@@ -60,9 +61,9 @@ impl Part {
     pub fn enter(&mut self, next: PartState) {
         let is_allowed = match (self.state, next) {
             (PartState::Waiting(_), PartState::Waiting(_)) => true,
-            (PartState::Waiting(terms), PartState::Reading) => !terms.needs_intent,
+            (PartState::Waiting(terms), PartState::Reading { .. }) => !terms.needs_intent,
             (PartState::Waiting(terms), PartState::Prepared(_)) => terms.needs_intent,
-            (PartState::Reading | PartState::Prepared(_), _) => false,
+            (PartState::Reading { .. } | PartState::Prepared(_), _) => false,
         };
         assert!(is_allowed, "a part goes from {:?} to {next:?}", self.state);
         self.state = next;
@@ -71,17 +72,15 @@ impl Part {
     pub fn intent(&self) -> Option<LoggedIntent> {
         match self.state {
             PartState::Prepared(intent) => Some(intent),
-            PartState::Waiting(_) | PartState::Reading => None,
+            PartState::Waiting(_) | PartState::Reading { .. } => None,
         }
     }
 
-    /// Returns the name under which messages refer to the part's locks. Without an intent, the primary's epoch and the
-    /// ticket are unique too.
-    pub fn receipt(&self, epoch: Epoch) -> Option<LogPosition> {
-        let version = Version(self.ticket.0);
+    /// Returns the name under which messages refer to the part's locks.
+    pub fn receipt(&self) -> Option<LogPosition> {
         match self.state {
             PartState::Waiting(_) => None,
-            PartState::Reading => Some(LogPosition { epoch, version }),
+            PartState::Reading { receipt } => Some(receipt),
             PartState::Prepared(intent) => Some(intent.position),
         }
     }
@@ -103,7 +102,10 @@ impl Parts {
         ticket: Ticket,
         state: PartState,
     ) -> &mut Part {
-        assert_ne!(state, PartState::Reading, "a part begins without its queue");
+        assert!(
+            !matches!(state, PartState::Reading { .. }),
+            "a part begins without its queue"
+        );
         let (is_vote_queued, ask, asked_at) = Default::default();
         let part = Part {
             request,

@@ -26,8 +26,8 @@ use crate::transaction::{
     AttemptId, Certainty, Commit, Intent, Kind, Prepare, RecordRole, Refusal, Slot, unevaluated,
     writes,
 };
-use understudy_proto::LogPosition;
 use understudy_proto::failure::Reason;
+use understudy_proto::{LogPosition, Version};
 
 /// A part without an intent is dropped this many heartbeat intervals after the last `Prepare`, so that a coordinator that
 /// is down blocks no keys for a read. A running coordinator repeats `Prepare`, or learns from `Released` of the lost locks.
@@ -51,7 +51,7 @@ impl Transactions {
                 }
             }
             Kind::Abort(certainty) => self.abort_part(step, writer, attempt, certainty)?,
-            Kind::Release { receipt } => self.on_release(step.local, writer, attempt, receipt),
+            Kind::Release { receipt } => self.on_release(step.local, attempt, receipt),
             _ => {}
         }
         Ok(())
@@ -140,7 +140,9 @@ impl Transactions {
             part.asked_at = step.now;
             return match part.state() {
                 PartState::Waiting(_) => part.enter(PartState::Waiting(terms)),
-                PartState::Reading | PartState::Prepared(_) => self.queue_vote(step.local, attempt),
+                PartState::Reading { .. } | PartState::Prepared(_) => {
+                    self.queue_vote(step.local, attempt)
+                }
             };
         }
         let wanted = Wanted::of_part(&prepare.part);
@@ -192,7 +194,11 @@ impl Transactions {
             Some(refusal) => Err(refusal),
             None if is_late => Err(Refusal::Overloaded),
             None if terms.needs_intent => self.log_intent(step, writer, attempt, terms)?,
-            None => Ok(PartState::Reading),
+            None => {
+                let (epoch, version) = (writer.log.epoch(), Version(ticket.0));
+                let receipt = LogPosition { epoch, version };
+                Ok(PartState::Reading { receipt })
+            }
         };
         match next {
             Ok(next) => {
@@ -214,8 +220,8 @@ impl Transactions {
         attempt: AttemptId,
     ) -> Result<Option<Refusal>, StoreError> {
         let part = &self.parts.get(attempt).request;
-        let is_writer = writes(&part.ops);
-        if part.id.client == INTERNAL || !(is_writer || step.stored.may_use(Feature::Ledgers)) {
+        let has_writes = writes(&part.ops);
+        if part.id.client == INTERNAL || !(has_writes || step.stored.may_use(Feature::Ledgers)) {
             return Ok(None);
         }
         Ok(match writer.expiry.entry_of_part(step, part.id)? {
@@ -224,13 +230,12 @@ impl Transactions {
                 if entry.fingerprint != part.fingerprint
                     && !may_hide_other_content(step.local, &entry) =>
             {
-                Some(if is_fenced(&entry) {
-                    Refusal::Fenced
-                } else {
-                    Refusal::Reused
-                })
+                match is_fenced(&entry) {
+                    true => Some(Refusal::Fenced),
+                    false => Some(Refusal::Reused),
+                }
             }
-            _ if !is_writer => None,
+            _ if !has_writes => None,
             Err(failure) if failure.reason == Reason::Starting => Some(Refusal::Later),
             Ok(Some(_)) | Err(_) => Some(Refusal::MayHaveRun),
         })
@@ -243,19 +248,14 @@ impl Transactions {
         attempt: AttemptId,
         terms: Terms,
     ) -> Result<Result<PartState, Refusal>, StoreError> {
-        let (slot, time_ms) = (
-            self.slots.lowest_free(),
-            step.local.record_time(step.context),
+        let slot = self.slots.lowest_free();
+        let time_ms = step.local.record_time(step.context);
+        let part = &self.parts.get(attempt).request;
+        let (key, value) = (
+            slot.key(),
+            Intent::encode(attempt, time_ms, part, terms.parts),
         );
-        let put = Op::Put {
-            key: slot.key(),
-            value: Intent::encode(
-                attempt,
-                time_ms,
-                &self.parts.get(attempt).request,
-                terms.parts,
-            ),
-        };
+        let put = Op::Put { key, value };
         let Ok((_, position)) = log_internal(step, &mut writer.log, vec![put])? else {
             return Ok(Err(Refusal::DiskFull));
         };
@@ -281,7 +281,6 @@ impl Transactions {
     pub(super) fn vote(
         &mut self,
         step: &mut Step<'_>,
-        writer: &Writer,
         attempt: AttemptId,
         ticket: Ticket,
     ) -> Result<(), StoreError> {
@@ -291,9 +290,7 @@ impl Transactions {
             return Ok(());
         };
         part.is_vote_queued = false;
-        let receipt = part
-            .receipt(writer.log.epoch())
-            .expect("a part votes only with its locks");
+        let receipt = part.receipt().expect("a part votes only with its locks");
         // The position of the finish record is not known yet, so the objects that the part writes and reads get none.
         let mut outcome =
             evaluate(&part.request, LogPosition::ZERO, |key| step.newest(key))?.outcome;
@@ -322,7 +319,7 @@ impl Transactions {
             return self.drop_part(step, writer, attempt);
         };
         let part = &self.parts.get(attempt).request;
-        let has_entry = match writer.expiry.entry_of_part(step, request) {
+        let adds_entry = match writer.expiry.entry_of_part(step, request) {
             Ok(entry) => matches!(entry, Ok(None)),
             Err(error) => step.ignore_if_damaged(error).map(|()| false)?,
         };
@@ -330,7 +327,7 @@ impl Transactions {
         finish.ops.push(Op::Delete { key });
         let role = RecordRole::Finish {
             intent: receipt,
-            has_entry,
+            has_entry: adds_entry,
         };
         role.encode(intent.slot, &mut finish.preconditions);
         let position = writer.log.next_position(step.local);
@@ -351,7 +348,7 @@ impl Transactions {
         }
         let body = Body::Request(Box::new(body));
         self.parts.last_finish = writer.log.append_own(step, body, written);
-        if has_entry {
+        if adds_entry {
             writer.expiry.on_decided(request);
         }
         self.end_part(step.local, attempt, Some(intent));
@@ -393,18 +390,12 @@ impl Transactions {
         Ok(true)
     }
 
-    fn on_release(
-        &mut self,
-        local: &LocalReplica,
-        writer: &Writer,
-        attempt: AttemptId,
-        receipt: LogPosition,
-    ) {
+    fn on_release(&mut self, local: &LocalReplica, attempt: AttemptId, receipt: LogPosition) {
         let part = self.parts.by_attempt.get(&attempt);
         if part.is_some_and(|part| part.intent().is_some()) {
             return;
         }
-        let was_held = part.and_then(|part| part.receipt(writer.log.epoch())) == Some(receipt);
+        let was_held = part.and_then(|part| part.receipt()) == Some(receipt);
         self.end_part(local, attempt, None);
         let (to, kind) = (Peer::coordinator(attempt), Kind::Released { was_held });
         self.outbox.send_committed(local, to, kind);
@@ -414,17 +405,16 @@ impl Transactions {
     /// message may be lost.
     pub(super) fn sweep_parts(&mut self, step: &mut Step<'_>) {
         let patience = step.interval().scale(UNLOGGED_INTERVALS_MAX, 1);
-        let locks = &self.locks;
+        let (locks, contacts) = (&self.locks, &self.outbox.contacts);
         let (mut dropped, mut refused, mut stuck, mut due) = (vec![], vec![], vec![], vec![]);
         for (&attempt, part) in &mut self.parts.by_attempt {
-            let is_silent = part.ask.is_overdue()
-                && self
-                    .outbox
-                    .contacts
-                    .is_silent(step.local, attempt.coordinator, 1);
+            let is_silent =
+                part.ask.is_overdue() && contacts.is_silent(step.local, attempt.coordinator, 1);
             let is_abandoned = step.now.since(part.asked_at) >= patience;
             match part.state() {
-                PartState::Waiting(_) | PartState::Reading if is_abandoned => dropped.push(attempt),
+                PartState::Waiting(_) | PartState::Reading { .. } if is_abandoned => {
+                    dropped.push(attempt)
+                }
                 PartState::Waiting(_) if is_silent => dropped.push(attempt),
                 PartState::Waiting(_) if locks.is_parked(part.ticket) => {
                     refused.push((attempt, Refusal::Later))
