@@ -24,7 +24,7 @@ use super::transactions::Transactions;
 use super::upgrade::Upgrade;
 use crate::rng::{Purpose, SeededRng};
 use std::fmt;
-use understudy_protocol::features::{Feature, FeatureLevel, GROWTH, TRANSACTIONS};
+use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::policy::DedupRetention;
 
 /// The share of plain worlds.
@@ -247,9 +247,9 @@ impl World {
         let needs_operator =
             given_up || self.faults.declares_stores_lost() || self.former.is_some();
         if self.growth.is_some() {
-            GROWTH.level()
+            Feature::Growth.level()
         } else if self.transactions.is_some() {
-            TRANSACTIONS.level()
+            Feature::Transactions.level()
         } else if self.expiry.is_some() {
             Feature::Expiry.level()
         } else if needs_operator || self.dense || self.programs.is_some() || self.recreations > 0 {

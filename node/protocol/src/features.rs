@@ -9,109 +9,100 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 macro_rules! features {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
+    ($($(#[$doc:meta])* $name:ident = $level:literal,)*) => {
         /// A feature that its level and all higher ones enable. Check it with `may_use` of the tables or store.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Feature { $($(#[$doc])* $name,)* }
 
         impl Feature {
-            pub const ALL: &'static [Feature] = &[$(Feature::$name,)*];
+            const ALL: &[Feature] = &[$(Feature::$name,)*];
+
+            /// Returns the lowest level that enables the feature.
+            pub const fn level(self) -> FeatureLevel {
+                match self { $(Feature::$name => FeatureLevel($level),)* }
+            }
         }
     };
 }
 
-// Each level has one name, starting at 1. Add new ones at the end. Other features of the same release are constants
-// below.
+// Each feature and its level, sorted by level. Levels are stored and sent, so a released level gets no further feature.
 features! {
     /// Release 558b942, whose members report no level.
-    Released,
+    Released = 1,
     /// Members report the level that they support, and the cluster has a level.
-    Levels,
+    Levels = 2,
     /// A store may keep the dedup entries of new records in the log only.
-    EntriesInLog,
+    EntriesInLog = 3,
     /// Records do not repeat values that are already in their operations.
-    ShortRecords,
+    ShortRecords = 4,
     /// The managers can restore the tables of a backup.
-    Restores,
+    Restores = 5,
     /// The tables hold permissions and session owners.
-    Access,
+    Access = 6,
     /// Members can read subscriber records, but do not write them yet.
-    Distributions,
+    Distributions = 7,
     /// Updates may wait for the consent of the subscribers that are registered in the log.
-    Consent,
+    Consent = 8,
     /// The tables reject late commands, and remember values that were used before.
-    StrictTables,
+    StrictTables = 9,
+    /// Primaries evaluate computed requests, which call a function.
+    Calls = 9,
+    /// Sessions restored from a backup keep their owners.
+    RestoredOwners = 9,
     /// A store makes its writes durable in its own journal instead of RocksDB's write-ahead log.
-    Journal,
+    Journal = 10,
     /// A write may have an idempotency key in place of a session's request id.
-    IdempotencyKeys,
+    IdempotencyKeys = 11,
+    /// A precondition may compare a counter with a bound.
+    CounterBounds = 11,
     /// Objects may have a time to live.
-    Expiry,
+    Expiry = 12,
+    /// A namespace may have the policy that merges orphans, and a log may have merged records.
+    Merge = 12,
+    /// Nodes count keys and scan backwards for each other.
+    RangeReads = 12,
     /// A store's journal has no objects that follow from its records, and RocksDB holds the log in runs of records.
-    PackedLog,
-    /// A namespace may change its mode, or be restored into a running cluster.
-    Operations,
+    PackedLog = 13,
+    /// Nodes send records and acknowledgements to each other in a packed form.
+    PackedMessages = 13,
+    /// A namespace may change its mode.
+    ModeChanges = 14,
+    /// A namespace may be restored into a running cluster.
+    NamespaceRestores = 14,
     /// The etcd namespace may hold range tombstones and the remaining times of leases, and compaction trims its log.
-    EtcdAtScale,
+    EtcdAtScale = 15,
     /// Dedup entries store the fate of an orphan.
-    Fates,
+    Fates = 16,
+    /// A scrub also compares dedup entries.
+    ScrubbedOutcomes = 16,
+    /// Followers report a nearly full disk to their primary.
+    LowSpaceReports = 16,
+    /// The election timeout in the tables can fall.
+    LowerElectionTimeout = 16,
+    /// A request's conditions do not count towards the limit of its operations.
+    SeparateConditions = 16,
+    /// A restore passes its namespaces in several commands.
+    StagedRestores = 16,
+    /// A forced promotion in the etcd namespace begins a new era, in which etcd's revisions skip ahead.
+    Eras = 16,
+    /// A namespace may have transactions across shards, and a backup can raise the times of a shard's records.
+    Transactions = 16,
+    /// A node may ask another for a scan or a watch of only some shards.
+    ShardLists = 16,
     /// Additions may have no result, a failed bound names a value that is no counter, and intents count the parts of their
     /// transaction. The messages of transactions have deadlines, exact refusals and relays.
-    Ledgers,
-    /// The records of transactions across shards have format 3, and a store's journal has patches in place of large objects.
-    SmallChanges,
+    Ledgers = 17,
+    /// A namespace may grow to more shards.
+    Growth = 17,
+    /// Replicas keep their logs for the holds of backups.
+    LogHolds = 17,
+    /// The records of transactions across shards have format 3.
+    SlotRecords = 18,
+    /// A store's journal has patches in place of large objects.
+    JournalPatches = 18,
 }
 
-/// A namespace may grow to more shards.
-pub const GROWTH: Feature = Feature::Ledgers;
-
-/// A scrub also compares dedup entries.
-pub const SCRUBBED_OUTCOMES: Feature = Feature::Fates;
-
-/// Followers report a nearly full disk to their primary.
-pub const LOW_SPACE_REPORTS: Feature = Feature::Fates;
-
-/// The election timeout in the tables can fall.
-pub const LOWER_ELECTION_TIMEOUT: Feature = Feature::Fates;
-
-/// A request's conditions do not count towards the limit of its operations.
-pub const SEPARATE_CONDITIONS: Feature = Feature::Fates;
-
-/// A restore passes its namespaces in several commands.
-pub const STAGED_RESTORES: Feature = Feature::Fates;
-
-/// A forced promotion in the etcd namespace begins a new era, in which etcd's revisions skip ahead.
-pub const ERAS: Feature = Feature::Fates;
-
-/// A namespace may have transactions across shards, and a backup can raise the times of a shard's records.
-pub const TRANSACTIONS: Feature = Feature::Fates;
-
-/// Nodes send records and acknowledgements to each other in a packed form.
-pub const PACKED_MESSAGES: Feature = Feature::PackedLog;
-
-/// A namespace may have the policy that merges orphans, and a log may have merged records.
-pub const MERGE: Feature = Feature::Expiry;
-
-/// Nodes count keys and scan backwards for each other.
-pub const RANGE_READS: Feature = Feature::Expiry;
-
-/// A precondition may compare a counter with a bound.
-pub const COUNTER_BOUNDS: Feature = Feature::IdempotencyKeys;
-
-/// Primaries evaluate computed requests, which call a function.
-pub const CALLS: Feature = Feature::StrictTables;
-
-/// Sessions restored from a backup keep their owners.
-pub const RESTORED_OWNERS: Feature = Feature::StrictTables;
-
-impl Feature {
-    /// Returns the lowest level that enables the feature.
-    pub const fn level(self) -> FeatureLevel {
-        FeatureLevel(self as u32 + 1)
-    }
-}
-
-/// The number of features that a member supports, or that the cluster uses.
+/// The level that a member supports, or that the cluster uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct FeatureLevel(pub u32);
@@ -119,7 +110,7 @@ pub struct FeatureLevel(pub u32);
 impl FeatureLevel {
     pub const RELEASED: FeatureLevel = Feature::Released.level();
     /// The highest level that this version supports.
-    pub const KNOWN: FeatureLevel = FeatureLevel(Feature::ALL.len() as u32);
+    pub const KNOWN: FeatureLevel = Feature::ALL[Feature::ALL.len() - 1].level();
     /// The level of each release, oldest first. The scenario tests and the simulator start from each of them.
     pub const OF_RELEASES: &[FeatureLevel] = &[
         FeatureLevel(1),
@@ -162,11 +153,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_has_its_feature_and_all_before() {
-        for (before, feature) in Feature::ALL.iter().enumerate() {
-            assert_eq!(feature.level().0 as usize, before + 1);
+    fn the_levels_are_sorted_and_have_no_gaps() {
+        let mut levels = Vec::from_iter(Feature::ALL.iter().map(|it| it.level().0));
+        levels.dedup();
+        assert_eq!(levels, Vec::from_iter(1..=FeatureLevel::KNOWN.0));
+        for feature in Feature::ALL {
             assert!(feature.level().has(*feature) && FeatureLevel::KNOWN.has(*feature));
-            assert!(!FeatureLevel(before as u32).has(*feature));
+            assert!(!FeatureLevel(feature.level().0 - 1).has(*feature));
         }
         assert!(!FeatureLevel::RELEASED.has(Feature::Levels));
         assert_eq!(FeatureLevel::from_wire(0), FeatureLevel::RELEASED);

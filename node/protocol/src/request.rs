@@ -227,7 +227,7 @@ impl Precondition {
         }
     }
 
-    /// Whether the condition needs the feature `COUNTER_BOUNDS`.
+    /// Whether the condition needs the feature `CounterBounds`.
     pub fn is_counter_bound(&self) -> bool {
         matches!(
             self,

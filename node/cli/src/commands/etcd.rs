@@ -11,7 +11,7 @@ use understudy_client::proto::limits;
 use understudy_client::v1::{NamespacePolicy, namespace_policy::Mode};
 use understudy_client::{Client, Error};
 use understudy_etcd::{COMPACTED, TOMBSTONES};
-use understudy_protocol::features::ERAS;
+use understudy_protocol::features::Feature;
 
 /// The name is fixed, because etcd clients cannot choose a namespace.
 pub const NAMESPACE: &str = understudy_protocol::tables::ETCD_NAMESPACE;
@@ -28,7 +28,7 @@ pub async fn warn_of_repeated_revisions(client: &Client, namespace: &str) {
     }
     let status = client.cluster().status().await.ok();
     let level = status.and_then(|status| status.feature_level);
-    if level.is_some_and(|it| it.level < ERAS.level().0) {
+    if level.is_some_and(|it| it.level < Feature::Eras.level().0) {
         note!(
             "warning: at this feature level, etcd's lost revisions will be used again, and a disconnected client may not notice. Restart \
              the clients after the promotion"

@@ -20,7 +20,7 @@ use super::shards::{Proposed, Shards};
 use super::stall::Stall;
 use super::step_context::StepContext;
 use crate::detector::Liveness;
-use crate::features::FeatureLevel;
+use crate::features::{Feature, FeatureLevel};
 use crate::tables::SettingsChange;
 use crate::tables::{Command, NodeRow, NodeState, RowOp, ShardRow, Tables};
 use crate::time::{Duration, Instant};
@@ -345,7 +345,7 @@ impl Leader {
         let (settings, own) = (ctx.tables.settings(), ctx.settings.election_timeout_max);
         let since = self.lowered_timeout_at.max(self.elected_at);
         if own < settings.election_timeout_max
-            && ctx.tables.may_use(crate::features::LOWER_ELECTION_TIMEOUT)
+            && ctx.tables.may_use(Feature::LowerElectionTimeout)
             && ctx.now.since(since)
                 >= (settings.election_timeout_max + settings.lease_longest).scale(2, 1)
         {

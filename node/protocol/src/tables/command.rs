@@ -15,7 +15,7 @@ use super::refusal::Refusal;
 use super::saved::RestoreStep;
 use super::sessions::Session;
 use super::settings::SettingsChange;
-use crate::features::{Feature, FeatureLevel, GROWTH};
+use crate::features::{Feature, FeatureLevel};
 use crate::time::Duration;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -197,7 +197,7 @@ impl Command {
             Command::RaiseFeatureLevel { to, .. } => *to,
             Command::Restore(step) => step.required_level(),
             Command::RestoreNamespace(step) => step.required_level(),
-            Command::Grow(_) => GROWTH.level(),
+            Command::Grow(_) => Feature::Growth.level(),
             Command::OpenSession { .. } | Command::ChangeAccess { .. } => Feature::Access.level(),
             Command::ChangeNamespace { change, .. } => {
                 change.required_level().max(Feature::StrictTables.level())

@@ -30,7 +30,7 @@ impl Tables {
 
     /// Checks that the namespace may leave its current mode.
     pub(super) fn check_mode_change(&self, namespace: &Namespace) -> Result<(), Refusal> {
-        if !self.may_use(Feature::Operations) {
+        if !self.may_use(Feature::ModeChanges) {
             // Refusals are cached in the tables, so this text must be the one that earlier versions store.
             return Err(not_allowed(
                 "the mode of a namespace is fixed at its creation",

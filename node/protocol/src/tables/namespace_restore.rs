@@ -134,7 +134,7 @@ pub enum NamespaceRestoreStep {
 impl NamespaceRestoreStep {
     /// Returns the feature level that a manager needs to apply the step.
     pub fn required_level(&self) -> FeatureLevel {
-        let level = Feature::Operations.level();
+        let level = Feature::NamespaceRestores.level();
         match self {
             NamespaceRestoreStep::Begin(plan) => level.max(plan.settings.required_level()),
             _ => level,

@@ -8,7 +8,7 @@ use super::namespace_restore::PendingRestore;
 use super::recovery::REVISION_MARGIN;
 use super::refusal::{Refusal, check_name, invalid, not_allowed};
 use super::row::ShardRow;
-use crate::features::{Feature, FeatureLevel, MERGE, TRANSACTIONS};
+use crate::features::{Feature, FeatureLevel};
 use crate::policy::{ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat};
 use crate::time::Duration;
 use crate::transaction::Layout;
@@ -127,7 +127,7 @@ impl NamespaceSettings {
     /// Returns the feature level that a member needs to read these settings.
     pub fn required_level(&self) -> FeatureLevel {
         match self.transactions {
-            true => TRANSACTIONS.level(),
+            true => Feature::Transactions.level(),
             false => level_for(Some(self.conflicts), self.expiry_paused),
         }
     }
@@ -157,9 +157,9 @@ impl NamespaceSettings {
 }
 
 fn level_for(conflicts: Option<ConflictPolicy>, mentions_expiry: bool) -> FeatureLevel {
-    let merge = (conflicts == Some(ConflictPolicy::Merge)).then_some(MERGE);
-    let features = merge.max(mentions_expiry.then_some(Feature::Expiry));
-    features.map_or(FeatureLevel::RELEASED, Feature::level)
+    let merge = (conflicts == Some(ConflictPolicy::Merge)).then_some(Feature::Merge.level());
+    let expiry = mentions_expiry.then_some(Feature::Expiry.level());
+    merge.max(expiry).unwrap_or_default()
 }
 
 /// A partial update of a namespace's settings. `None` leaves a setting unchanged.
@@ -191,8 +191,8 @@ impl NamespaceChange {
     /// Returns the feature level that a manager needs to read the fields that this change sets.
     pub fn required_level(&self) -> FeatureLevel {
         match (self.transactions, self.mode) {
-            (Some(_), _) => TRANSACTIONS.level(),
-            (None, Some(_)) => Feature::Operations.level(),
+            (Some(_), _) => Feature::Transactions.level(),
+            (None, Some(_)) => Feature::ModeChanges.level(),
             (None, None) => level_for(self.conflicts, self.expiry_paused.is_some()),
         }
     }

@@ -7,7 +7,7 @@ use super::naming::{Namespace, ReplicationMode};
 use super::row::ShardRow;
 use super::sessions::SessionState;
 use super::state::Tables;
-use crate::features::{Feature, FeatureLevel, RESTORED_OWNERS};
+use crate::features::{Feature, FeatureLevel};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::{
@@ -158,9 +158,9 @@ impl RestoreStep {
     /// Returns the feature level that a manager needs to apply the step.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
-            RestoreStep::Staged { .. } => crate::features::STAGED_RESTORES.level(),
+            RestoreStep::Staged { .. } => Feature::StagedRestores.level(),
             RestoreStep::Grants { .. } => Feature::Access.level(),
-            RestoreStep::Owners { .. } => RESTORED_OWNERS.level(),
+            RestoreStep::Owners { .. } => Feature::RestoredOwners.level(),
             RestoreStep::Begin { .. }
             | RestoreStep::Sessions { .. }
             | RestoreStep::Bindings { .. } => Feature::Restores.level(),
@@ -253,7 +253,7 @@ impl SavedTables {
                 clients: clients.to_vec(),
             })
             .collect();
-        if level.has(RESTORED_OWNERS) {
+        if level.has(Feature::RestoredOwners) {
             let owners = self.owners.chunks(CLIENTS_MAX);
             steps.extend(owners.map(|owners| RestoreStep::Owners {
                 restore,

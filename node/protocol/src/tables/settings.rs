@@ -5,7 +5,7 @@
 //! waits use `lease_longest` until the leader has seen the longer leases expire and lowers it.
 
 use super::refusal::{Refusal, invalid};
-use crate::features::FeatureLevel;
+use crate::features::{Feature, FeatureLevel};
 use crate::time::Duration;
 use serde::{Deserialize, Serialize};
 use understudy_proto::ids::{ClusterId, Revision};
@@ -113,9 +113,7 @@ impl ClusterSettings {
             return Err(invalid("heartbeat_interval", "has to be 50 ms to 60 s"));
         }
         if self.election_timeout_max < old.election_timeout_max
-            && !old
-                .feature_level
-                .has(crate::features::LOWER_ELECTION_TIMEOUT)
+            && !old.feature_level.has(Feature::LowerElectionTimeout)
         {
             return Err(invalid("election_timeout_max", "can only be raised"));
         }

@@ -14,7 +14,7 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use understudy_proto::codec::{Exact, Messages};
 use understudy_proto::{NodeId, v1};
-use understudy_protocol::features::{FeatureLevel, PACKED_MESSAGES};
+use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::flow::{Batch, Piece};
 use understudy_wire::peer::packed::KIND_PROTOBUF;
 
@@ -67,7 +67,7 @@ impl BatchEncoder {
             ..v1::PeerBatch::default()
         };
         let level = peers.directory.read().settings().feature_level;
-        let packs = level.has(PACKED_MESSAGES);
+        let packs = level.has(Feature::PackedMessages);
         if self.sent_level.replace(level) != Some(level) {
             peers.packs.store(packs, Relaxed);
         } else if packs {

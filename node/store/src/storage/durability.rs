@@ -155,13 +155,13 @@ impl Syncing<'_> {
         }
         self.draining.admit_round()?;
         let is_behind = |flushed: FeatureLevel| {
-            let forms = [Feature::PackedLog, Feature::SmallChanges];
+            let forms = [Feature::PackedLog, Feature::JournalPatches];
             forms.iter().any(|it| level.has(*it) && !flushed.has(*it))
         };
         if is_behind(*flushed_level) {
             *flushed_level = self.flushed_level().max(*flushed_level);
         }
-        let may_patch = flushed_level.has(Feature::SmallChanges);
+        let may_patch = flushed_level.has(Feature::JournalPatches);
         let no_rotation = may_patch.then(|| self.deferred.shorten(&mut out));
         let (checkpoint, origin) = match flushed_level.has(Feature::PackedLog) {
             true => (journal.write(out.bytes()), Origin::Journaled),

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Instant;
 use understudy_client::{Client, Error, v1};
-use understudy_protocol::features::TRANSACTIONS;
+use understudy_protocol::features::Feature;
 use understudy_runtime::clock;
 
 #[derive(Debug, clap::Args)]
@@ -264,7 +264,7 @@ impl Inventory {
         let mut feature_level = level.map_or(1, |level| level.level);
         if self.namespaces.iter().any(must_align) {
             // The level may have risen after the status was read.
-            feature_level = feature_level.max(TRANSACTIONS.level().0);
+            feature_level = feature_level.max(Feature::Transactions.level().0);
         }
         Manifest {
             version: version::version().to_string(),

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use understudy_client::{Parts, v1};
 use understudy_proto::LogPosition;
-use understudy_protocol::features::TRANSACTIONS;
+use understudy_protocol::features::Feature;
 use understudy_runtime::clock;
 use understudy_wire::{log_position, to_log_position};
 
@@ -119,7 +119,7 @@ impl<'j, 'a> NamespaceJob<'j, 'a> {
 
     /// Whether the nodes report the times and log positions of their primaries.
     fn has_clocks(&self) -> bool {
-        self.job.manifest.feature_level >= TRANSACTIONS.level().0
+        self.job.manifest.feature_level >= Feature::Transactions.level().0
     }
 
     fn must_catch_up(&self) -> bool {

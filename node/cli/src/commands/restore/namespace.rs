@@ -81,7 +81,7 @@ pub async fn run(args: &Args, point: &RestorePoint<'_>, source: &str) -> Command
     let cluster = context.client.cluster();
     let bump = args.one.bump_revision.unwrap_or_default();
     let feature = match bump {
-        0 => Feature::Operations,
+        0 => Feature::NamespaceRestores,
         _ => Feature::EtcdAtScale,
     };
     wait_for_level(&cluster, point.feature_level().max(feature.level().0)).await?;

@@ -5,7 +5,7 @@
 //! the log is trimmed. So a deletion is accepted only if it fits into the remaining space. A follower accepts records
 //! under the same condition, and accepts no chunks of a snapshot.
 
-use crate::features::LOW_SPACE_REPORTS;
+use crate::features::Feature;
 use crate::outcome::Outcome;
 use crate::record::RequestBody;
 use crate::record::replication_format::SentRecord;
@@ -91,7 +91,8 @@ pub fn credit(space: DiskSpace) -> u64 {
 
 /// Whether a follower tells its primary to keep the log short.
 pub fn reports_low_space(context: &Context<'_>) -> bool {
-    context.stored.disk_space() != DiskSpace::Enough && context.stored.may_use(LOW_SPACE_REPORTS)
+    context.stored.disk_space() != DiskSpace::Enough
+        && context.stored.may_use(Feature::LowSpaceReports)
 }
 
 #[cfg(test)]

@@ -110,7 +110,7 @@ impl LocalReplica {
                 .ops
                 .last()
                 .is_some_and(|op| is_transaction_key(op.key()))
-            && context.stored.may_use(Feature::SmallChanges)
+            && context.stored.may_use(Feature::SlotRecords)
         {
             record.format = Format::Slots;
         }

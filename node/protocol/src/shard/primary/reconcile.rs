@@ -76,7 +76,7 @@ pub use resolve::{fate_record, prepare_take};
 
 use super::locks::{Access, Locks, Wanted, id_lock};
 use super::writer::Writer;
-use crate::features;
+use crate::features::Feature;
 use crate::policy::ConflictPolicy;
 use crate::record::{Body, Record};
 use crate::shard::branch;
@@ -272,7 +272,7 @@ fn decode_without_index(orphan: &Orphan) -> Record {
 /// Returns the namespace's policy. `Merge` takes effect only when every replica can read merged records.
 fn policy_in_force(step: &Step<'_>) -> ConflictPolicy {
     match step.clients.conflict_policy(step.shard()) {
-        ConflictPolicy::Merge if !step.stored.may_use(features::MERGE) => {
+        ConflictPolicy::Merge if !step.stored.may_use(Feature::Merge) => {
             ConflictPolicy::ReapplyIfUnchanged
         }
         policy => policy,

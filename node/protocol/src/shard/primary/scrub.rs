@@ -18,7 +18,7 @@
 use super::joining::too_far_behind;
 use super::replication::Streams;
 use super::tracker::Tracker;
-use crate::features::SCRUBBED_OUTCOMES;
+use crate::features::Feature;
 use crate::shard::effect::{
     AssignmentRequest, Caller, ClientSession, Effect, ScrubPage, ScrubbedPage, ScrubbedReplica,
 };
@@ -134,7 +134,7 @@ impl Scrubs {
             .last()
             .filter(|_| !read.done)
             .map(|it| it.key.clone());
-        let outcomes_follow = !has_outcomes && step.stored.may_use(SCRUBBED_OUTCOMES);
+        let outcomes_follow = !has_outcomes && step.stored.may_use(Feature::ScrubbedOutcomes);
         let mut page = PageScrub {
             caller,
             deadline,

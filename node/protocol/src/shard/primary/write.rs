@@ -22,7 +22,7 @@ use super::tracker::Tracker;
 use crate::computed::outcome_of;
 use crate::dedup::{DedupEntry, Fate};
 use crate::evaluate::{Written, perform, perform_computed};
-use crate::features::{COUNTER_BOUNDS, Feature};
+use crate::features::Feature;
 use crate::fence::{is_fence, is_fenced};
 use crate::object::{LastWrite, Object, Value};
 use crate::outcome::Outcome;
@@ -365,7 +365,7 @@ fn is_supported(context: &Context<'_>, request: &Request) -> bool {
         .iter()
         .any(Precondition::is_counter_bound);
     (!request.id.client.is_keyed() || context.stored.may_use(Feature::IdempotencyKeys))
-        && (!has_bound || context.stored.may_use(COUNTER_BOUNDS))
+        && (!has_bound || context.stored.may_use(Feature::CounterBounds))
         && (!request.has_expire() || context.stored.may_use(Feature::Expiry))
 }
 

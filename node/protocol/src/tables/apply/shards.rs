@@ -1,7 +1,7 @@
 //! Applies the commands about namespaces and the rows of their shards.
 
 use super::{Changes, expect_revision};
-use crate::features::ERAS;
+use crate::features::Feature;
 use crate::tables::command::{CommandResponse, ROW_CHANGES_MAX, RowChange, RowOp};
 use crate::tables::forced::{ETCD_NAMESPACE, Forced};
 use crate::tables::membership::NodeState;
@@ -214,7 +214,7 @@ impl Tables {
         let mut new = old.clone();
         let etcd = self.naming.by_name(ETCD_NAMESPACE);
         let is_etcd = etcd.is_some_and(|etcd| etcd.id == old.namespace);
-        new.force(forced, is_etcd && self.may_use(ERAS));
+        new.force(forced, is_etcd && self.may_use(Feature::Eras));
         new.revision = changes.revision;
         self.naming.shards.insert(shard, new.clone());
         changes.push(Changed::Shard(shard, Box::new(new)));

@@ -6,7 +6,7 @@ use super::*;
 use crate::cluster_control::builders::with_mode;
 use ReplicationMode::{InSync, Lazy};
 use understudy_protocol::control::message;
-use understudy_protocol::features::TRANSACTIONS;
+use understudy_protocol::features::Feature;
 use understudy_protocol::tables::namespace_restore::{RestorePlan, StoredShard};
 
 fn allowing() -> NamespaceSettings {
@@ -82,11 +82,11 @@ fn the_setting_is_encoded_only_when_used_and_then_needs_its_level() {
     let create = |settings| crate::cluster_control::builders::create_namespace("main", 2, settings);
     for command in [create(with_mode(InSync)), change(Some(InSync), None)] {
         assert!(!is_named(&message::encode(&command)));
-        assert!(command.required_level() < TRANSACTIONS.level());
+        assert!(command.required_level() < Feature::Transactions.level());
     }
     for command in [create(allowing()), change(Some(InSync), Some(true))] {
         assert!(is_named(&message::encode(&command)));
-        assert_eq!(command.required_level(), TRANSACTIONS.level());
+        assert_eq!(command.required_level(), Feature::Transactions.level());
     }
 }
 
@@ -114,7 +114,7 @@ fn a_restore_keeps_transactions_and_the_epoch_of_a_forced_promotion() {
         let epoch = Epoch(5);
         let replica = RestoredReplica { epoch, process };
         let last = begin(&mut harness, &backup_with(forced), replica);
-        assert_eq!(last.required_level(), TRANSACTIONS.level());
+        assert_eq!(last.required_level(), Feature::Transactions.level());
         let last = message::decode(&message::encode(&last)).unwrap();
         run(&mut harness, last).unwrap();
         assert_restored(&harness, forced);
@@ -134,7 +134,7 @@ fn a_restore_of_one_namespace_keeps_them_too() {
             grants: None,
         };
         let begin = Command::RestoreNamespace(NamespaceRestoreStep::Begin(Box::new(plan)));
-        assert_eq!(begin.required_level(), TRANSACTIONS.level());
+        assert_eq!(begin.required_level(), Feature::Transactions.level());
         harness.run(begin).unwrap();
         let pending = harness.tables.pending_restore("main").unwrap();
         let reserved = &pending.reservation.namespace;

@@ -48,7 +48,7 @@ use tokio::time::{Instant, sleep, timeout};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::NAME_BYTES_MAX;
 use understudy_proto::{ClusterId, ProcessId, v1};
-use understudy_protocol::features::{Feature, FeatureLevel, TRANSACTIONS};
+use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::shard::effect::Lease;
 use understudy_protocol::store::Stored;
 use understudy_protocol::tables::{Namespace, ReplicationMode};
@@ -332,7 +332,7 @@ impl Node {
 
 /// Whether the setting `transactions` is all that a namespace needs for transactions across shards.
 fn can_have_transactions(level: FeatureLevel, mode: ReplicationMode, shards: u32) -> bool {
-    level.has(TRANSACTIONS) && mode == ReplicationMode::InSync && shards > 1
+    level.has(Feature::Transactions) && mode == ReplicationMode::InSync && shards > 1
 }
 
 /// Adds the setting that would allow the request to a `CROSS_SHARD` refusal.
@@ -354,7 +354,7 @@ mod tests {
 
     #[test]
     fn transactions_need_their_level_the_mode_in_sync_and_several_shards() {
-        let level = TRANSACTIONS.level();
+        let level = Feature::Transactions.level();
         let lower = FeatureLevel(level.0 - 1);
         assert!(can_have_transactions(level, ReplicationMode::InSync, 2));
         assert!(!can_have_transactions(lower, ReplicationMode::InSync, 2));

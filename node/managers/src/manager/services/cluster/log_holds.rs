@@ -51,8 +51,8 @@ fn check(tables: &Tables, request: &HoldLogsRequest) -> Result<u64, Failure> {
         return Err(Failure::field("duration_ms", why));
     }
     // Nodes of earlier versions would ignore the hold.
-    if !tables.may_use(Feature::Ledgers) {
-        let (needed, level) = (Feature::Ledgers.level(), tables.feature_level());
+    if !tables.may_use(Feature::LogHolds) {
+        let (needed, level) = (Feature::LogHolds.level(), tables.feature_level());
         let why = format!("holds need feature level {needed}, and this cluster has {level}");
         return Err(Failure::no(Reason::NotAllowed, why));
     }

@@ -41,7 +41,7 @@ pub(super) async fn begin(
     timeout: Duration,
 ) -> Result<BeginNamespaceRestoreResponse, Failure> {
     let view = access.view(false, timeout).await?;
-    let level = saved.feature_level.max(Feature::Operations.level());
+    let level = saved.feature_level.max(Feature::NamespaceRestores.level());
     view.with(|tables| check_feature_level(tables, level))?;
     let mut plan = view.with(|tables| to_plan(&options, &saved, tables))?;
     let grants = saved.renamed_grants(&options.source, &options.name);
@@ -77,7 +77,7 @@ pub(super) async fn advance(
     timeout: Duration,
 ) -> Result<u64, Failure> {
     let view = access.view(false, timeout).await?;
-    view.with(|tables| check_feature_level(tables, Feature::Operations.level()))?;
+    view.with(|tables| check_feature_level(tables, Feature::NamespaceRestores.level()))?;
     let (namespace, attempt) = (NamespaceId(request.namespace_id), Revision(request.restore));
     let step = match request.step {
         Some(Step::Stored(stored)) => NamespaceRestoreStep::Stored {

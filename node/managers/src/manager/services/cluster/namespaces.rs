@@ -9,7 +9,7 @@ use understudy_proto::v1::{
     AlterNamespaceRequest, CreateNamespaceRequest, GrowNamespaceRequest, NamespaceInfo,
     NamespacePolicy, RequestId,
 };
-use understudy_protocol::features::{Feature, FeatureLevel, GROWTH, TRANSACTIONS};
+use understudy_protocol::features::{Feature, FeatureLevel};
 use understudy_protocol::tables::{
     Command, CommandResponse, GrowthStep, Namespace, NamespaceSettings, Refusal, Tables,
 };
@@ -84,7 +84,7 @@ impl Namespaces<'_> {
         }
         let new = namespace_settings(&policy, old.settings.clone());
         if new.mode != old.settings.mode {
-            let needed = Feature::Operations.level();
+            let needed = Feature::ModeChanges.level();
             self.wait_for_level(needed, "changing the mode", timeout)
                 .await?;
         }
@@ -95,11 +95,11 @@ impl Namespaces<'_> {
             // The field can only be false here, which changes nothing. A caller may have copied it from a response.
             change.expiry_paused = None;
         }
-        if !view.with(|tables| tables.may_use(TRANSACTIONS)) {
+        if !view.with(|tables| tables.may_use(Feature::Transactions)) {
             // Likewise.
             change.transactions = None;
         }
-        if !view.with(|tables| tables.may_use(Feature::Operations)) {
+        if !view.with(|tables| tables.may_use(Feature::ModeChanges)) {
             // Likewise, this can only be the current mode.
             change.mode = None;
         }
@@ -133,7 +133,7 @@ impl Namespaces<'_> {
             let why = "cancel excludes shards and dry_run";
             return Err(Failure::field("cancel", why));
         }
-        self.wait_for_level(GROWTH.level(), "growing a namespace", timeout)
+        self.wait_for_level(Feature::Growth.level(), "growing a namespace", timeout)
             .await?;
         if req.dry_run {
             let view = self.0.group.read(timeout).await?;

@@ -83,7 +83,7 @@ mod waiting;
 
 use super::locks::{Locks, Ticket, Wanted};
 use super::writer::Writer;
-use crate::features::TRANSACTIONS;
+use crate::features::Feature;
 use crate::fence::is_fence;
 use crate::request::Request;
 use crate::shard::effect::{Context, Read, Write};
@@ -168,7 +168,7 @@ impl Transactions {
     /// Reads the intents and decisions that earlier primaries left, and locks the intents' keys.
     pub fn load(&mut self, step: &mut Step<'_>, writer: &mut Writer) -> Result<(), StoreError> {
         let layout = self.outbox.learn_layout(step);
-        if layout.is_none_or(|it| it.shards == 1) || !step.stored.may_use(TRANSACTIONS) {
+        if layout.is_none_or(|it| it.shards == 1) || !step.stored.may_use(Feature::Transactions) {
             return Ok(());
         }
         let stored = match read_stored(step) {

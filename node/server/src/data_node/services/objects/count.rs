@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::{COUNT_BYTES_MAX, COUNT_KEYS_MAX, COUNT_SHARDS_MAX, KEY_BYTES_MAX};
 use understudy_proto::{ShardId, v1};
-use understudy_protocol::features;
+use understudy_protocol::features::Feature;
 use understudy_protocol::shard::ReadLevel;
 use understudy_runtime::access::Principal;
 use understudy_store::storage::{Database, KeyCount};
@@ -169,8 +169,7 @@ async fn count_page(
     if !cursor.as_ref().is_none_or(is_listed) {
         shards = range::shards(&namespace, b"", request.shard)?;
     }
-    node.require_feature(features::RANGE_READS, "counts")
-        .await?;
+    node.require_feature(Feature::RangeReads, "counts").await?;
     let until = Instant::now() + CALL_DURATION.min(deadline.left() / 4);
     shards.retain(|(index, _)| earlier.start_of(*index).is_some());
     let count_part = |shard, mut cursor: Cursor| {

@@ -29,7 +29,7 @@ use tonic::metadata::MetadataMap;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::{SCAN_PAGE_BYTES_MAX, SCAN_PAGE_OBJECTS_MAX, SESSION_TOKENS_MAX};
 use understudy_proto::v1;
-use understudy_protocol::features;
+use understudy_protocol::features::Feature;
 use understudy_protocol::shard::{Freshness, ReadLevel};
 use understudy_protocol::time::Duration as CoreDuration;
 use understudy_runtime::access::Principal;
@@ -184,7 +184,7 @@ async fn read_page(
     let direction = Direction::of(&request);
     direction.parse_token(&request.page_token)?;
     if request.reverse {
-        node.require_feature(features::RANGE_READS, "reverse scans")
+        node.require_feature(Feature::RangeReads, "reverse scans")
             .await?;
     }
     let at_primaries = match level {

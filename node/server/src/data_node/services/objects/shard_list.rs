@@ -16,8 +16,6 @@ use understudy_protocol::tables::Namespace;
 
 /// The header's value is a bitmap of shard indexes, lowest bit first.
 const HEADER: &str = "understudy-shards-bin";
-/// All nodes understand the header.
-const SHARD_LISTS: Feature = Feature::Fates;
 
 /// A shard's index in its namespace, and its id.
 pub(super) type Shard = (u32, ShardId);
@@ -39,7 +37,7 @@ impl Group {
 
 /// Returns whether requests to other nodes may list shards.
 pub(super) fn is_enabled(node: &Node) -> bool {
-    node.database.may_use(SHARD_LISTS)
+    node.database.may_use(Feature::ShardLists)
 }
 
 /// Groups shards by the nodes of their primaries. A shard without a primary counts as local. Until the lists are

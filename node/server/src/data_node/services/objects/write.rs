@@ -23,8 +23,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::OPS_PER_REQUEST_MAX;
 use understudy_proto::limits::{COPIES_MAX, NAME_BYTES_MAX};
 use understudy_proto::{NodeId, Sequence, ShardId, v1};
-use understudy_protocol::features::{CALLS, SEPARATE_CONDITIONS};
-use understudy_protocol::features::{COUNTER_BOUNDS, Feature};
+use understudy_protocol::features::Feature;
 use understudy_protocol::record::conflict::resolution;
 use understudy_protocol::request::{Op, Precondition, Request as ShardRequest};
 use understudy_protocol::shard::effect::WriteResponse;
@@ -94,18 +93,21 @@ pub(super) fn missing_feature(
         Some((Feature::Expiry, "times to live"))
     } else if request_ids::is_keyed(request) && is_missing(Feature::IdempotencyKeys) {
         Some((Feature::IdempotencyKeys, "idempotency keys"))
-    } else if request.preconditions.iter().any(is_bound) && is_missing(COUNTER_BOUNDS) {
-        Some((COUNTER_BOUNDS, "the conditions at_least and at_most"))
+    } else if request.preconditions.iter().any(is_bound) && is_missing(Feature::CounterBounds) {
+        Some((
+            Feature::CounterBounds,
+            "the conditions at_least and at_most",
+        ))
     } else if request.ops.len() + request.preconditions.len() > OPS_PER_REQUEST_MAX
         && request.resolves.is_none()
-        && is_missing(SEPARATE_CONDITIONS)
+        && is_missing(Feature::SeparateConditions)
     {
         Some((
-            SEPARATE_CONDITIONS,
+            Feature::SeparateConditions,
             "more than 1,000 operations and conditions",
         ))
-    } else if request.call.is_some() && is_missing(CALLS) {
-        Some((CALLS, "prefix deletions and calls of the etcd API"))
+    } else if request.call.is_some() && is_missing(Feature::Calls) {
+        Some((Feature::Calls, "prefix deletions and calls of the etcd API"))
     } else {
         None
     }
