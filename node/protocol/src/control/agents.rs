@@ -9,25 +9,39 @@
 //! sends SIGTERM, and SIGKILL a second later.
 
 use super::controller::Action;
-use super::leader::Leader;
 use super::message::{ExitReport, RestartRequest};
-use super::step_context::StepContext;
+use super::nodes::Nodes;
+use super::step_context::Step;
 use crate::tables::{Command, NodeRow, NodeState, Tables};
 use crate::time::{Duration, Instant};
-use understudy_proto::ids::{Incarnation, NodeId};
+use std::collections::BTreeMap;
+use understudy_proto::ids::{Incarnation, NodeId, ProcessId};
+
+/// The nodes whose processes recently exited, fell silent or lost their store.
+#[derive(Debug, Default)]
+pub(super) struct Exits(BTreeMap<NodeId, RecentExits>);
 
 /// The recent exits and restart requests of one node.
 #[derive(Debug)]
-pub(super) struct RecentExits {
+struct RecentExits {
     /// The number of exits. An exit counts when it is reported, or when a process whose restart was requested has a
     /// successor.
     count: u32,
     last: Instant,
     /// The newest counted incarnation. A report is repeated until it is in the tables, but must count only once.
     counted: Incarnation,
-    /// The last restart request: the process, the time, and the number of requests so far. A request is not counted as
-    /// an exit, because the machine may be rebooting, or the operator may have stopped the process.
-    requested: Option<(Incarnation, Instant, u32)>,
+    /// A request is not counted as an exit, because the machine may be rebooting, or the operator may have stopped the
+    /// process.
+    requested: Option<LastRequest>,
+}
+
+/// The last restart request for a node.
+#[derive(Clone, Copy, Debug)]
+struct LastRequest {
+    process: Incarnation,
+    at: Instant,
+    /// The number of requests so far.
+    count: u32,
 }
 
 impl RecentExits {
@@ -50,11 +64,8 @@ impl RecentExits {
 
     /// Counts an exit if the process whose restart was requested now has a successor.
     fn on_incarnation(&mut self, newest: Incarnation, now: Instant) {
-        if let Some((ended, ..)) = self
-            .requested
-            .take_if(|(requested, ..)| newest > *requested)
-        {
-            self.count(ended, now);
+        if let Some(ended) = self.requested.take_if(|it| newest > it.process) {
+            self.count(ended.process, now);
         }
     }
 
@@ -68,68 +79,57 @@ impl RecentExits {
         now: Instant,
     ) -> bool {
         let (from, requests) = match self.requested {
-            Some((_, at, requests)) if at >= since => (at, requests),
+            Some(last) if last.at >= since => (last.at, last.count),
             _ => (since, 0),
         };
         let due = now.since(from) >= wait.scale(1 << requests.min(5), 1);
         if due {
-            self.requested = Some((process, now, requests + 1));
+            let (at, count) = (now, requests + 1);
+            self.requested = Some(LastRequest { process, at, count });
         }
         due
     }
 }
 
-impl Leader {
-    pub(super) fn on_exit_report(&mut self, ctx: &mut StepContext, report: ExitReport) {
-        let Some(node) = reported_node(ctx.tables, &report) else {
-            return;
-        };
-        if node.ended >= node.incarnation {
-            return;
-        }
-        let (process, launch) = (node.process(), report.launch);
-        let exits = self.nodes.recent_exits_mut(node.id);
-        let exits = exits.get_or_insert_with(|| RecentExits::new(ctx.now));
-        exits.count(process.incarnation, ctx.now);
-        // Begin the failovers right away. Their lease waits end once the report is in the tables.
-        ctx.propose(Command::ReportExit {
-            node: process.node,
-            incarnation: process.incarnation,
-            launch,
+impl Exits {
+    /// Counts the exit and proposes it. Returns the process, unless the report is outdated or already in the tables.
+    pub(super) fn on_report(&mut self, step: &mut Step, report: ExitReport) -> Option<ProcessId> {
+        let node = reported_node(step.tables, &report).filter(|it| it.ended < it.incarnation)?;
+        let exits = self.0.entry(node.id).or_insert(RecentExits::new(step.now));
+        exits.count(node.incarnation, step.now);
+        step.out.propose(Command::ReportExit {
+            node: node.id,
+            incarnation: node.incarnation,
+            launch: report.launch,
         });
-        self.fail_over_process(ctx, process);
+        Some(node.process())
     }
 
-    /// Returns whether a node has been unavailable for so long, or has exited so often, that its replicas should be
-    /// replaced.
-    pub(super) fn is_abandoned(&self, ctx: &StepContext, node: NodeId) -> bool {
-        let Some(since) = self.nodes.unavailable_since(node) else {
-            return false;
-        };
-        let exits = self.nodes.recent_exits(node);
-        let exits_often = exits.is_some_and(|f| f.count >= ctx.settings.restarts_max);
-        exits_often || ctx.now.since(since) >= ctx.tables.settings().replace_after
+    /// Returns whether the node has recently exited this often.
+    pub(super) fn has_reached(&self, node: NodeId, count: u32) -> bool {
+        self.0.get(&node).is_some_and(|exits| exits.count >= count)
     }
 
     /// Requests restarts of processes that are silent or cannot write.
-    pub(super) fn request_restarts(&mut self, ctx: &mut StepContext) {
-        let (now, settings) = (ctx.now, ctx.settings);
-        for node in ctx.tables.nodes() {
-            let down_since = self.nodes.unavailable_since(node.id);
-            let exits = self.nodes.recent_exits_mut(node.id);
-            if let Some(exits) = exits {
+    pub(super) fn request_restarts(&mut self, step: &mut Step, nodes: &Nodes) {
+        let (now, settings) = (step.now, step.settings);
+        for node in step.tables.nodes() {
+            if let Some(exits) = self.0.get_mut(&node.id) {
                 exits.on_incarnation(node.incarnation, now);
             }
-            let Some(since) = down_since else {
-                exits.take_if(|f| now.since(f.last) >= settings.exits_reset_after);
+            let Some(since) = nodes.unavailable_since(node.id) else {
+                let is_old = |it: &RecentExits| now.since(it.last) >= settings.exits_reset_after;
+                if self.0.get(&node.id).is_some_and(is_old) {
+                    self.0.remove(&node.id);
+                }
                 continue;
             };
             if node.agent.is_empty() || node.state == NodeState::Removed {
                 continue;
             }
-            let exits = exits.get_or_insert_with(|| RecentExits::new(now));
+            let exits = self.0.entry(node.id).or_insert(RecentExits::new(now));
             if exits.try_request(node.incarnation, since, settings.restart_after, now) {
-                ctx.out.push(Action::Restart(RestartRequest {
+                step.out.push(Action::Restart(RestartRequest {
                     process: node.process(),
                     launch: node.launch.clone(),
                     agent: node.agent.clone(),

@@ -16,8 +16,10 @@
 //! the totals more even and leaves the namespace as even as before. A primary may also return to a more preferred site,
 //! from which rebalancing never moves it back. The numbers of primaries never cause a replica to move.
 
-use super::leader::Leader;
 use super::load::{Counts, Role, Scope, share};
+use super::moves::{MoveEnd, Moves};
+use super::near_writers::NearWriters;
+use super::shards::Shards;
 use super::step_context::StepContext;
 use crate::tables::sites::Spread;
 use crate::tables::{Namespace, NodeRow, NodeState, ShardRow, Tables};
@@ -120,153 +122,171 @@ impl Balance {
         self.exhausted = false;
         self.even.clear();
     }
+
+    pub(super) fn on_move_ended(&mut self, tables: &Tables, end: MoveEnd) {
+        match end {
+            MoveEnd::Cancelled => self.node_changed(),
+            MoveEnd::Settled(shard) => self.row_changed(shard, tables.shard(shard)),
+        }
+    }
+
+    pub(super) fn rebalance(
+        &mut self,
+        ctx: &mut StepContext,
+        shards: &mut Shards,
+        moves: &mut Moves,
+        near_writers: &NearWriters,
+    ) {
+        let (after, pause) = (ctx.settings.balance_after, ctx.settings.balance_pause);
+        if after == Duration::ZERO {
+            return;
+        }
+        if !is_stable(ctx, shards) {
+            self.stable_since = None;
+            return;
+        }
+        let since = *self.stable_since.get_or_insert(ctx.now);
+        let backoffs = shards.all().filter_map(|(_, it)| it.no_hand_over_before);
+        if backoffs.count() > 0 {
+            self.no_hand_over_before = ctx.now + after;
+        }
+        let is_due = ctx.now.since(since) >= after && ctx.now >= self.next_round;
+        // A replica that joins or leaves for another reason than rebalancing is a repair, which takes priority.
+        if !is_due || self.exhausted || ctx.index.joining().any(|it| !moves.contains(it)) {
+            return;
+        }
+        let joins = moves.room(ctx.settings.joins_max);
+        let hand_overs = self.hand_overs_allowed(ctx, shards);
+        // If hand-overs have to wait, a later round must search for them.
+        self.exhausted = hand_overs > 0;
+        for (role, room) in [(Role::Copy, joins), (Role::Primary, hand_overs)] {
+            let mut round = Round {
+                role,
+                room,
+                changes: moves.remaining(ctx.tables),
+                balance: self,
+                shards,
+                moves,
+                near_writers,
+            };
+            round.even_out(ctx);
+        }
+        let is_idle = moves.is_empty() && !is_changing_primaries(shards);
+        let factor = if is_idle { IDLE_PAUSE_FACTOR } else { 1 };
+        self.next_round = ctx.now + pause.scale(factor, 1);
+    }
+
+    /// Returns the number of hand-overs that a round may start now.
+    fn hand_overs_allowed(&self, ctx: &StepContext, shards: &Shards) -> usize {
+        if ctx.now < self.no_hand_over_before || is_changing_primaries(shards) {
+            return 0;
+        }
+        let allowed = ctx.tables.shards().len().div_ceil(SHARDS_PER_HAND_OVER);
+        allowed.clamp(1, HAND_OVERS_MAX)
+    }
+}
+
+fn is_stable(ctx: &StepContext, shards: &Shards) -> bool {
+    let healthy = |node: &NodeRow| match node.state {
+        NodeState::Removed => true,
+        // A lost store gets no replicas, whatever its node reports.
+        _ if ctx.tables.is_lost(node.copy()) => true,
+        _ => ctx.is_usable(node.id),
+    };
+    let is_short = shards.short().next().is_some();
+    !is_short && !ctx.outages.any_current() && ctx.tables.nodes().all(healthy)
+}
+
+fn is_changing_primaries(shards: &Shards) -> bool {
+    shards.handing_over().next().is_some() || shards.failing_over().next().is_some()
 }
 
 /// The state of one round for one role.
-struct Round {
+struct Round<'a> {
     role: Role,
     /// The number of moves or hand-overs that may still start.
     room: usize,
     /// The changes that are in progress, and that the tables do not show yet.
     changes: Counts,
+    balance: &'a mut Balance,
+    shards: &'a mut Shards,
+    moves: &'a mut Moves,
+    near_writers: &'a NearWriters,
 }
 
-impl Leader {
-    pub(super) fn balance(&mut self, ctx: &mut StepContext) {
-        let (after, pause) = (ctx.settings.balance_after, ctx.settings.balance_pause);
-        if after == Duration::ZERO {
-            return;
-        }
-        if !self.is_stable(ctx) {
-            self.balance.stable_since = None;
-            return;
-        }
-        let since = *self.balance.stable_since.get_or_insert(ctx.now);
-        let backoffs = self
-            .shards
-            .all()
-            .filter_map(|(_, it)| it.no_hand_over_before);
-        if backoffs.count() > 0 {
-            self.balance.no_hand_over_before = ctx.now + after;
-        }
-        let is_due = ctx.now.since(since) >= after && ctx.now >= self.balance.next_round;
-        if !is_due || self.balance.exhausted || self.has_other_joins() {
-            return;
-        }
-        let moves = self.moves.room(ctx.settings.joins_max);
-        let hand_overs = self.hand_overs_allowed(ctx);
-        // If hand-overs have to wait, a later round must search for them.
-        self.balance.exhausted = hand_overs > 0;
-        self.even_out(ctx, Role::Copy, moves);
-        self.even_out(ctx, Role::Primary, hand_overs);
-        let is_idle = self.moves.is_empty() && !self.is_changing_primaries();
-        let factor = if is_idle { IDLE_PAUSE_FACTOR } else { 1 };
-        self.balance.next_round = ctx.now + pause.scale(factor, 1);
-    }
+/// A replica or a primary that a round has chosen to move.
+struct Relocation<'t> {
+    shard: ShardId,
+    source: &'t NodeRow,
+    target: &'t NodeRow,
+}
 
-    /// Returns the number of hand-overs that a round may start now.
-    fn hand_overs_allowed(&self, ctx: &StepContext) -> usize {
-        if ctx.now < self.balance.no_hand_over_before || self.is_changing_primaries() {
-            return 0;
-        }
-        let shards = ctx.tables.shards().len();
-        shards
-            .div_ceil(SHARDS_PER_HAND_OVER)
-            .clamp(1, HAND_OVERS_MAX)
-    }
-
-    fn is_changing_primaries(&self) -> bool {
-        self.shards.handing_over().next().is_some() || self.shards.failing_over().next().is_some()
-    }
-
-    fn is_stable(&self, ctx: &StepContext) -> bool {
-        let healthy = |node: &NodeRow| match node.state {
-            NodeState::Removed => true,
-            // A lost store gets no replicas, whatever its node reports.
-            _ if ctx.tables.is_lost(node.copy()) => true,
-            _ => self.is_usable(ctx, node.id),
-        };
-        let is_short = self.shards.short().next().is_some();
-        !is_short && !self.health.outages.any_current() && ctx.tables.nodes().all(healthy)
-    }
-
-    /// Returns whether a replica is joining or leaving for another reason than rebalancing. Repairs take priority.
-    fn has_other_joins(&self) -> bool {
-        let mut shards = self.index.joining.values().flatten();
-        shards.any(|shard| !self.moves.contains(*shard))
-    }
-
+impl Round<'_> {
     /// Starts up to `room` replica moves or hand-overs. Clears `exhausted` if a further round may find more.
-    fn even_out(&mut self, ctx: &mut StepContext, role: Role, room: usize) {
-        let changes = self.moves.remaining(ctx.tables);
-        let mut round = Round {
-            role,
-            room,
-            changes,
-        };
+    fn even_out(&mut self, ctx: &mut StepContext) {
+        let role = self.role;
         let mut are_even = true;
         for namespace in ctx.tables.namespaces() {
-            if round.room == 0 {
+            if self.room == 0 {
                 return;
             }
             let is_always_even = namespace.shards == 1 && namespace.settings.sites.is_empty();
             if is_always_even || self.balance.even.contains(&(role, namespace.id)) {
                 continue;
             }
-            let room = round.room;
-            if self.even_out_scope(ctx, &mut round, Some(namespace)) {
+            let room = self.room;
+            if self.even_out_scope(ctx, Some(namespace)) {
                 self.balance.even.insert((role, namespace.id));
             }
-            are_even &= round.room == room && self.may_start(role, namespace.id);
+            are_even &= self.room == room && self.may_start(namespace.id);
         }
         if are_even {
-            self.even_out_scope(ctx, &mut round, None);
+            self.even_out_scope(ctx, None);
         }
     }
 
     /// Evens out one namespace, or the totals. Returns true if a complete search found nothing to move.
-    fn even_out_scope(
-        &mut self,
-        ctx: &mut StepContext,
-        round: &mut Round,
-        namespace: Option<&Namespace>,
-    ) -> bool {
-        let (role, scope) = (round.role, namespace.map(|it| it.id));
+    fn even_out_scope(&mut self, ctx: &mut StepContext, namespace: Option<&Namespace>) -> bool {
+        let (role, scope) = (self.role, namespace.map(|it| it.id));
         // The pairs of nodes for which this round has found no shard.
         let mut tried = BTreeSet::new();
         let mut is_even = true;
-        while round.room > 0 && scope.is_none_or(|id| self.may_start(role, id)) {
+        while self.room > 0 && scope.is_none_or(|id| self.may_start(id)) {
             let mut last = None;
-            let found = self.search(ctx, round, namespace, &mut tried, &mut last);
-            if let Some(cursor) = found.map(|(shard, ..)| shard).or(last) {
+            let found = self.search(ctx, namespace, &mut tried, &mut last);
+            if let Some(cursor) = found.as_ref().map(|it| it.shard).or(last) {
                 self.balance.cursors.insert((role, scope), cursor);
                 (self.balance.exhausted, is_even) = (false, false);
             }
-            let Some((shard, source, target)) = found else {
+            let Some(found) = found else {
                 return is_even;
             };
+            let (shard, source, target) = (found.shard, found.source, found.target);
             match role {
-                Role::Copy => self.start_move(ctx, shard, source.copy(), target.copy()),
-                Role::Primary => self.start_hand_over(ctx, shard, target.copy()),
+                Role::Copy => {
+                    self.moves
+                        .start(ctx, self.shards, shard, source.copy(), target.copy())
+                }
+                Role::Primary => self.shards.start_hand_over(ctx, shard, target.copy()),
             }
             let namespace = ctx.tables.shards()[&shard].namespace;
-            round.changes.add(role, namespace, source.id, -1);
-            round.changes.add(role, namespace, target.id, 1);
-            round.room -= 1;
+            self.changes.add(role, namespace, source.id, -1);
+            self.changes.add(role, namespace, target.id, 1);
+            self.room -= 1;
         }
         false
     }
 
-    fn may_start(&self, role: Role, namespace: NamespaceId) -> bool {
-        role == Role::Primary || self.moves.has_room_in(namespace)
+    fn may_start(&self, namespace: NamespaceId) -> bool {
+        self.role == Role::Primary || self.moves.has_room_in(namespace)
     }
 
     /// Returns the node's weighted load after the changes in progress, and after `change` more.
-    fn load_after(&self, round: &Round, scope: Scope, node: &NodeRow, change: isize) -> isize {
-        let count = self.index.counts.get(round.role, scope, node.id);
+    fn load_after(&self, ctx: &StepContext, scope: Scope, node: &NodeRow, change: isize) -> isize {
+        let count = ctx.index.counts().get(self.role, scope, node.id);
         share(
             node,
-            count + round.changes.get(round.role, scope, node.id) + change,
+            count + self.changes.get(self.role, scope, node.id) + change,
         )
     }
 
@@ -275,29 +295,26 @@ impl Leader {
     fn uneven_pairs<'t>(
         &self,
         ctx: &StepContext<'t>,
-        round: &Round,
         namespace: Option<&Namespace>,
     ) -> Vec<(&'t NodeRow, &'t NodeRow)> {
         let scope = namespace.map(|it| it.id);
         let is_allowed =
             |node: &NodeRow| namespace.is_none_or(|it| it.settings.allows_site(&node.site));
         let nodes = ctx.tables.nodes();
-        let mut nodes =
-            Vec::from_iter(nodes.filter(|n| self.is_usable(ctx, n.id) && is_allowed(n)));
-        nodes
-            .sort_by_cached_key(|node| [scope, None].map(|it| self.load_after(round, it, node, 0)));
+        let mut nodes = Vec::from_iter(nodes.filter(|n| ctx.is_usable(n.id) && is_allowed(n)));
+        nodes.sort_by_cached_key(|node| [scope, None].map(|it| self.load_after(ctx, it, node, 0)));
         let tolerance = isize::from(scope.is_none());
         let mut pairs = Vec::new();
         for source in nodes.iter().rev() {
-            let most = self.load_after(round, scope, source, -1);
-            let rank = preference(round.role, namespace, source);
+            let most = self.load_after(ctx, scope, source, -1);
+            let rank = preference(self.role, namespace, source);
             let may_return = rank > 0 && most >= 0;
             for target in &nodes {
-                let is_uneven = most > self.load_after(round, scope, target, tolerance);
+                let is_uneven = most > self.load_after(ctx, scope, target, tolerance);
                 if !(is_uneven || may_return) || pairs.len() == PAIRS_MAX {
                     break;
                 }
-                let target_rank = preference(round.role, namespace, target);
+                let target_rank = preference(self.role, namespace, target);
                 if target_rank < rank || (target_rank == rank && is_uneven) {
                     pairs.push((*source, *target));
                 }
@@ -311,38 +328,33 @@ impl Leader {
     fn search<'t>(
         &self,
         ctx: &StepContext<'t>,
-        round: &Round,
         namespace: Option<&Namespace>,
         tried: &mut BTreeSet<(NodeId, NodeId)>,
         last: &mut Option<ShardId>,
-    ) -> Option<(ShardId, &'t NodeRow, &'t NodeRow)> {
-        let role = round.role;
+    ) -> Option<Relocation<'t>> {
+        let role = self.role;
         let range = namespace.map_or(ShardId::ZERO..=ShardId(u64::MAX), Namespace::shard_range);
         let cursor = self.balance.cursors.get(&(role, namespace.map(|it| it.id)));
         let cursor = *cursor.unwrap_or(range.end());
-        for (source, target) in self.uneven_pairs(ctx, round, namespace) {
+        for (source, target) in self.uneven_pairs(ctx, namespace) {
             if tried.contains(&(source.id, target.id)) {
                 continue;
             }
             let shards = match role {
-                Role::Copy => self.index.copies.get(&source.id),
-                Role::Primary => self
-                    .index
-                    .primaries
-                    .get(&source.process())
-                    .map(|of| &of.shards),
+                Role::Copy => ctx.index.shards_at(source.id),
+                Role::Primary => &ctx.index.led_by(source.process()).shards,
             };
             let is_preferred =
                 preference(role, namespace, target) < preference(role, namespace, source);
             let fits = |shard| {
                 let id = ctx.tables.shards()[&shard].namespace;
-                let keeps_even = self.load_after(round, Some(id), source, -1)
-                    >= self.load_after(round, Some(id), target, 0);
+                let keeps_even = self.load_after(ctx, Some(id), source, -1)
+                    >= self.load_after(ctx, Some(id), target, 0);
                 let is_busy = self.moves.contains(shard) || self.shards.of(shard).is_changing();
                 (keeps_even || is_preferred)
                     && !is_busy
                     && !self.balance.is_pinned(ctx.tables, shard, source)
-                    && self.may_start(role, id)
+                    && self.may_start(id)
                     && match role {
                         Role::Copy => self.may_move(ctx, shard, source, target),
                         Role::Primary => self.may_lead(ctx, shard, source, target),
@@ -356,7 +368,11 @@ impl Leader {
                 found = find_shard(shards, &range, cursor, last, is_cheap).or(found);
             }
             if let Some(shard) = found {
-                return Some((shard, source, target));
+                return Some(Relocation {
+                    shard,
+                    source,
+                    target,
+                });
             }
             tried.insert((source.id, target.id));
         }
@@ -370,9 +386,7 @@ impl Leader {
         source: &NodeRow,
         target: &NodeRow,
     ) -> bool {
-        let Some(row) = ctx.tables.shard(shard) else {
-            return false;
-        };
+        let row = &ctx.tables.shards()[&shard];
         let movable = is_settled(row) && row.has_replica(source.copy());
         let for_writers = self.near_writers.writer_site(shard) == Some(source.site.as_str());
         if !movable || row.has_replica(target.copy()) || (for_writers && source.site != target.site)
@@ -398,9 +412,7 @@ impl Leader {
         source: &NodeRow,
         target: &NodeRow,
     ) -> bool {
-        let Some(row) = ctx.tables.shard(shard) else {
-            return false;
-        };
+        let row = &ctx.tables.shards()[&shard];
         let rank = |site: &str| {
             let namespace = ctx.tables.namespace(row.namespace)?;
             Some(namespace.settings.site_rank(site))
@@ -410,7 +422,7 @@ impl Leader {
             writer_site == Some(source.site.as_str()) && source.site != target.site;
         is_settled(row)
             && !leaves_writers
-            && self.may_take_over(ctx, shard, target.copy())
+            && ctx.may_take_over(shard, target.copy())
             && rank(&target.site) <= rank(&source.site)
     }
 }
@@ -426,13 +438,12 @@ fn preference(role: Role, namespace: Option<&Namespace>, node: &NodeRow) -> usiz
 /// Returns the first shard of `range` after `cursor` that satisfies `fits`. If the scan stops at its limit, `last` is set to the last
 /// scanned shard.
 fn find_shard(
-    shards: Option<&BTreeSet<ShardId>>,
+    shards: &BTreeSet<ShardId>,
     range: &RangeInclusive<ShardId>,
     cursor: ShardId,
     last: &mut Option<ShardId>,
     fits: impl Fn(ShardId) -> bool,
 ) -> Option<ShardId> {
-    let shards = shards?;
     let after = shards
         .range(cursor..=*range.end())
         .filter(|it| **it != cursor);

@@ -19,14 +19,15 @@
 //! time before 99 % of the time to live has passed. Lower bounds keep rising without a leader, so the object does expire.
 
 use super::controller::{Action, Warning};
-use super::leader::Leader;
+use super::node_problems::NodeProblems;
 use super::process_status::ProcessStatus;
 use super::step_context::StepContext;
 use super::time_bounds::TimeBounds;
 use crate::tables::clock::{self, ClockLead};
 use crate::tables::{Command, NodeRow, NodeState, Tables};
 use crate::time::{ClusterTime, Duration, Instant};
-use understudy_proto::ids::Revision;
+use std::collections::BTreeMap;
+use understudy_proto::ids::{NodeId, Revision};
 use understudy_proto::limits::CLIENT_ID_FUTURE_MS;
 
 /// The age that is assumed for a reading whose delay cannot be measured.
@@ -79,7 +80,9 @@ pub(super) struct Clock {
     step_to_ms: Option<u64>,
     next_update: Instant,
     /// The distance between the cluster time and the majority of the wall clocks, as of the last update.
-    pub(super) error_ms: u64,
+    error_ms: u64,
+    /// By how many milliseconds each manager's wall clock was last ahead of the cluster time.
+    manager_offsets: BTreeMap<NodeId, i64>,
 }
 
 impl Clock {
@@ -102,6 +105,42 @@ impl Clock {
         Some(self.bounds(now)?.at(now))
     }
 
+    pub(super) fn on_manager_clocks(&mut self, walls: Vec<(NodeId, u64)>, now: Instant) {
+        self.manager_offsets = self.offsets(walls, now);
+    }
+
+    /// Returns the problems with clocks.
+    pub(super) fn problems(&self, ctx: &StepContext) -> NodeProblems {
+        let (tables, now) = (ctx.tables, ctx.now);
+        let wall = |node: &NodeRow| Some((node.id, ctx.nodes.running_status(node)?.wall_ms(now)));
+        let wrong = |mut offsets: BTreeMap<NodeId, i64>| {
+            offsets.retain(|_, ms| ms.unsigned_abs() > ctx.settings.clock_skew_limit.as_millis());
+            offsets
+        };
+        let wait = tables.settings().down_after().scale(2, 1);
+        let has_waited = now.since(ctx.term.elected_at()) > wait;
+        NodeProblems {
+            node_clocks: wrong(self.offsets(tables.nodes().filter_map(wall), now)),
+            manager_clocks: wrong(self.manager_offsets.clone()),
+            clock_error_ms: self.error_ms,
+            lacks_time: has_waited && self.time(now).is_none() && tables.clock_ms() > 0,
+            ..NodeProblems::default()
+        }
+    }
+
+    /// Returns by how many milliseconds each of these wall clocks is ahead of the cluster time.
+    fn offsets(
+        &self,
+        walls: impl IntoIterator<Item = (NodeId, u64)>,
+        now: Instant,
+    ) -> BTreeMap<NodeId, i64> {
+        let time = self.time(now);
+        let offset = |(id, wall_ms): (NodeId, u64)| {
+            Some((id, wall_ms.wrapping_sub(time?.middle_ms()).cast_signed()))
+        };
+        walls.into_iter().filter_map(offset).collect()
+    }
+
     fn set(&mut self, ctx: &mut StepContext, to_ms: u64) {
         let bounds = TimeBounds::new(ClusterTime::exactly(to_ms), ctx.now, ctx.now);
         (self.bounds, self.steering, self.step_to_ms) = (Some(bounds), None, None);
@@ -114,11 +153,11 @@ impl Clock {
         let lead_ms = match ctx.tables.clock_lead() {
             ClockLead::Known { ms, .. } if from_ms.saturating_sub(ms) <= time.latest_ms => ms,
             ClockLead::Known { .. } | ClockLead::ResetRequested => {
-                return ctx.propose(clock::forget_lead());
+                return ctx.out.propose(clock::forget_lead());
             }
             ClockLead::Unknown if (1..=TABLES_WAIT_MAX_MS).contains(&ahead_ms) => return,
             ClockLead::Unknown => {
-                ctx.propose(clock::record_lead(ahead_ms));
+                ctx.out.propose(clock::record_lead(ahead_ms));
                 ahead_ms
             }
         };
@@ -126,117 +165,115 @@ impl Clock {
         if to_ms > from_ms {
             let step = self.step_to_ms.is_none_or(|step_ms| from_ms < step_ms);
             self.step_to_ms.get_or_insert(to_ms);
-            ctx.propose(Command::RaiseClock {
+            ctx.out.propose(Command::RaiseClock {
                 from_ms,
                 to_ms,
                 step,
             });
         }
     }
-}
 
-impl Leader {
     /// `wall_ms` is this manager's wall clock.
-    pub(super) fn update_clock(&mut self, ctx: &mut StepContext, wall_ms: u64) {
-        if ctx.now < self.clock.next_update {
+    pub(super) fn update(&mut self, ctx: &mut StepContext, wall_ms: u64) {
+        if ctx.now < self.next_update {
             return;
         }
-        let walls = self.majority_of_wall_clocks(ctx, wall_ms);
+        let walls = majority_of_wall_clocks(ctx, wall_ms);
         // A leader that was replaced during a pause has only old heartbeats.
-        if self.clock.bounds.is_none()
-            && self.may_grant(ctx.now, ctx.tables, ctx.settings)
-            && self.has_heard_clocks(ctx)
+        if self.bounds.is_none() && ctx.term.may_grant(ctx.now, ctx.tables) && has_heard_clocks(ctx)
         {
             self.find_time(ctx, walls);
         }
-        let Some(time) = self.clock.time(ctx.now) else {
+        let Some(time) = self.time(ctx.now) else {
             return;
         };
-        self.clock.next_update = ctx.now + ctx.settings.clock_interval;
+        self.next_update = ctx.now + ctx.settings.clock_interval;
         let own_ms = time.middle_ms();
         let target_ms = walls.map_or(own_ms, |it| own_ms.clamp(it.earliest_ms, it.latest_ms));
-        self.clock.error_ms = own_ms.abs_diff(target_ms);
-        let is_far = self.clock.error_ms > ctx.settings.clock_skew_limit.as_millis();
+        self.error_ms = own_ms.abs_diff(target_ms);
+        let is_far = self.error_ms > ctx.settings.clock_skew_limit.as_millis();
         if ctx.tables.clock_lead() == ClockLead::ResetRequested
             || is_far && ctx.tables.namespaces().next().is_none()
         {
-            self.clock.set(ctx, target_ms);
-            return self
-                .clock
-                .raise_tables(ctx, ClusterTime::exactly(target_ms));
+            self.set(ctx, target_ms);
+            return self.raise_tables(ctx, ClusterTime::exactly(target_ms));
         }
-        if ctx.now >= self.elected_at + self.election_timeout(ctx) {
-            self.clock.bounds = self.clock.bounds(ctx.now);
-            self.clock.steering = Some((ctx.now, target_ms));
+        if ctx.now >= ctx.term.earlier_grants_end(ctx.tables) {
+            self.bounds = self.bounds(ctx.now);
+            self.steering = Some((ctx.now, target_ms));
         }
-        self.clock.raise_tables(ctx, time);
-    }
-
-    /// Whether each node that is not down has reported its time with a measured delay, or has had the time to do so.
-    fn has_heard_clocks(&self, ctx: &StepContext) -> bool {
-        let is_final =
-            |status: &ProcessStatus| status.time().is_none_or(|it| it.stamp_term == self.term());
-        let is_heard = |node: &NodeRow| {
-            matches!(node.state, NodeState::Down | NodeState::Removed)
-                || self.nodes.status(node.id).is_some_and(is_final)
-        };
-        ctx.now.since(self.elected_at) >= ctx.tables.settings().down_after()
-            || ctx.tables.nodes().all(is_heard)
+        self.raise_tables(ctx, time);
     }
 
     fn find_time(&mut self, ctx: &mut StepContext, walls: Option<ClusterTime>) {
         let reached_ms = ctx.tables.reached_ms();
-        let carried = self.time_of_nodes(reached_ms, ctx.now);
-        self.clock.bounds = carried.or(self.clock.followed.bounds(ctx.tables));
-        if let (None, Some(walls)) = (self.clock.bounds, walls) {
-            self.clock.set(ctx, walls.earliest_ms.max(reached_ms));
+        let carried = time_of_nodes(ctx, reached_ms);
+        self.bounds = carried.or(self.followed.bounds(ctx.tables));
+        if let (None, Some(walls)) = (self.bounds, walls) {
+            self.set(ctx, walls.earliest_ms.max(reached_ms));
         }
     }
+}
 
-    /// Combines the nodes' bounds. They contradict each other only if a node has missed that the time was set, or if its
-    /// monotonic clock has failed. So the median of those from the newest leader decides.
-    fn time_of_nodes(&self, reached_ms: u64, now: Instant) -> Option<TimeBounds> {
-        let reported = self.nodes.statuses().filter_map(|status| {
-            let (report, heard_at) = (status.time()?, status.heard_at());
-            let sent_after = match report.stamp_term == self.term() {
-                true => report.stamp.min(heard_at),
-                false => heard_at - ASSUMED_DELAY,
-            };
-            Some((
-                report.source_term,
-                TimeBounds::new(report.time, sent_after, heard_at),
-            ))
-        });
-        let mut reported: Vec<_> = reported
-            .filter(|(_, it)| it.at(now).latest_ms >= reached_ms)
-            .collect();
-        let newest = reported.iter().map(|(term, _)| *term).max()?;
-        reported.retain(|(term, _)| *term == newest);
-        reported.sort_by_key(|(_, bounds)| bounds.at(now).earliest_ms);
-        let (_, median) = reported[(reported.len() - 1) / 2];
-        Some(
-            reported
-                .iter()
-                .fold(median, |all, (_, it)| all.narrowed_by(*it, now)),
-        )
-    }
+/// Whether each node that is not down has reported its time with a measured delay, or has had the time to do so.
+fn has_heard_clocks(ctx: &StepContext) -> bool {
+    let is_final = |status: &ProcessStatus| {
+        status
+            .time()
+            .is_none_or(|it| it.stamp_term == ctx.term.number())
+    };
+    let is_heard = |node: &NodeRow| {
+        matches!(node.state, NodeState::Down | NodeState::Removed)
+            || ctx.nodes.status(node.id).is_some_and(is_final)
+    };
+    ctx.now.since(ctx.term.elected_at()) >= ctx.tables.settings().down_after()
+        || ctx.tables.nodes().all(is_heard)
+}
 
-    /// Returns the latest time that the wall clocks of a majority of all nodes have reached, and the earliest one that a
-    /// majority has not passed. A single node needs this manager's clock to agree.
-    fn majority_of_wall_clocks(&self, ctx: &StepContext, own_ms: u64) -> Option<ClusterTime> {
-        let votes =
-            |node: &&NodeRow| node.state != NodeState::Removed && !ctx.tables.is_lost(node.copy());
-        let wall = |node: &NodeRow| Some(self.running_status(node)?.wall_ms(ctx.now));
-        let mut walls: Vec<Option<u64>> = ctx.tables.nodes().filter(votes).map(wall).collect();
-        if walls.len() == 1 {
-            walls.push(Some(own_ms));
-        }
-        let majority = walls.len() / 2 + 1;
-        let mut walls: Vec<u64> = walls.into_iter().flatten().collect();
-        walls.sort_unstable();
-        Some(ClusterTime {
-            earliest_ms: walls[walls.len().checked_sub(majority)?],
-            latest_ms: walls[majority - 1],
-        })
+/// Combines the nodes' bounds. They contradict each other only if a node has missed that the time was set, or if its
+/// monotonic clock has failed. So the median of those from the newest leader decides.
+fn time_of_nodes(ctx: &StepContext, reached_ms: u64) -> Option<TimeBounds> {
+    let now = ctx.now;
+    let reported = ctx.nodes.statuses().filter_map(|status| {
+        let (report, heard_at) = (status.time()?, status.heard_at());
+        let sent_after = match report.stamp_term == ctx.term.number() {
+            true => report.stamp.min(heard_at),
+            false => heard_at - ASSUMED_DELAY,
+        };
+        Some((
+            report.source_term,
+            TimeBounds::new(report.time, sent_after, heard_at),
+        ))
+    });
+    let mut reported: Vec<_> = reported
+        .filter(|(_, it)| it.at(now).latest_ms >= reached_ms)
+        .collect();
+    let newest = reported.iter().map(|(term, _)| *term).max()?;
+    reported.retain(|(term, _)| *term == newest);
+    reported.sort_by_key(|(_, bounds)| bounds.at(now).earliest_ms);
+    let (_, median) = reported[(reported.len() - 1) / 2];
+    Some(
+        reported
+            .iter()
+            .fold(median, |all, (_, it)| all.narrowed_by(*it, now)),
+    )
+}
+
+/// Returns the latest time that the wall clocks of a majority of all nodes have reached, and the earliest one that a
+/// majority has not passed. A single node needs this manager's clock to agree.
+fn majority_of_wall_clocks(ctx: &StepContext, own_ms: u64) -> Option<ClusterTime> {
+    let votes =
+        |node: &&NodeRow| node.state != NodeState::Removed && !ctx.tables.is_lost(node.copy());
+    let wall = |node: &NodeRow| Some(ctx.nodes.running_status(node)?.wall_ms(ctx.now));
+    let mut walls: Vec<Option<u64>> = ctx.tables.nodes().filter(votes).map(wall).collect();
+    if walls.len() == 1 {
+        walls.push(Some(own_ms));
     }
+    let majority = walls.len() / 2 + 1;
+    let mut walls: Vec<u64> = walls.into_iter().flatten().collect();
+    walls.sort_unstable();
+    Some(ClusterTime {
+        earliest_ms: walls[walls.len().checked_sub(majority)?],
+        latest_ms: walls[majority - 1],
+    })
 }

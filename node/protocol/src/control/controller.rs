@@ -5,18 +5,21 @@
 
 use super::clock::FollowedClock;
 use super::features::MemberLevels;
-use super::growth::GrowthProgress;
+use super::growth::{GrowthProgress, growth_progress};
 use super::health::Degradation;
-use super::lag::Lags;
+use super::lag::{Lags, lags};
 use super::leader::Leader;
 use super::message::{
     ExitReport, FailoverProgress, HandOverRequest, HandOverResponse, HeartbeatOutcome,
-    HeartbeatRefusal, HeartbeatRequest, HeartbeatResponse, RestartRequest, SealRequest,
-    SealResponse, SplitObstacle,
+    HeartbeatRefusal, HeartbeatRequest, HeartbeatResponse, ReplicaReport, RestartRequest,
+    SealRequest, SealResponse, SplitObstacle,
 };
 use super::node_problems::NodeProblems;
+use super::promotion::Promotion;
 use super::safety::SafetyQuery;
-use super::step_context::StepContext;
+use super::stale_nodes::nodes_behind;
+use super::step_context::{Step, StepContext};
+use super::term::Term;
 use crate::features::FeatureLevel;
 use crate::tables::{Command, Namespace, Tables};
 use crate::time::{Duration, Instant};
@@ -210,25 +213,19 @@ impl Controller {
 
     /// Returns whether this manager is the leader and ready to make decisions. Until then it accepts no requests.
     pub fn is_active(&self) -> bool {
-        matches!(&self.role, Role::Leading(leader) if leader.is_active())
+        self.leader().is_some_and(|it| it.facts.term.is_active())
     }
 
     /// Returns the number of orphan records that each node has reported, or `None` if this manager is not the leader.
     pub fn orphans(&self) -> Option<BTreeMap<NodeId, u64>> {
-        match &self.role {
-            Role::Following { .. } => None,
-            Role::Leading(leader) => Some(leader.nodes.orphans()),
-        }
+        Some(self.leader()?.facts.nodes.orphans())
     }
 
     /// Returns the problems that the nodes report, or `None` if this manager is not the leader.
     pub fn node_problems(&self, now: Instant, tables: &Tables) -> Option<NodeProblems> {
-        match &self.role {
-            Role::Following { .. } => None,
-            Role::Leading(leader) => {
-                Some(leader.node_problems(tables, self.settings.clock_skew_limit, now))
-            }
-        }
+        self.query(now, tables, |leader, ctx| {
+            leader.clock.problems(ctx).with_reported(tables, ctx.nodes)
+        })
     }
 
     /// Returns each site's share of the updates, in thousandths, for those `shards` whose primary follows its writers
@@ -237,9 +234,7 @@ impl Controller {
         &self,
         shards: impl Iterator<Item = ShardId>,
     ) -> Option<BTreeMap<ShardId, BTreeMap<String, u32>>> {
-        let Role::Leading(leader) = &self.role else {
-            return None;
-        };
+        let leader = self.leader()?;
         let shares = shards.filter_map(|shard| leader.near_writers.shares(shard));
         Some(
             shares
@@ -250,21 +245,13 @@ impl Controller {
 
     /// Returns how far replicas lag behind their primaries, or `None` if this manager is not the leader.
     pub fn lags(&self, tables: &Tables) -> Option<Lags> {
-        match &self.role {
-            Role::Following { .. } => None,
-            Role::Leading(leader) => Some(leader.lags(tables)),
-        }
+        Some(lags(&self.leader()?.facts.nodes, tables))
     }
 
     /// Returns the replicas to which replication makes no progress although their nodes are up, or `None` if this
     /// manager is not the leader.
     pub fn degradations(&self, now: Instant, tables: &Tables) -> Option<Vec<Degradation>> {
-        let Role::Leading(leader) = &self.role else {
-            return None;
-        };
-        let mut no_actions = Vec::new();
-        let ctx = StepContext::new(now, tables, &self.settings, &mut no_actions);
-        Some(leader.degradations(&ctx))
+        self.query(now, tables, |leader, ctx| leader.health.degradations(ctx))
     }
 
     /// Returns the progress of the namespace's growth, or `None` if there is none or this manager is not the leader.
@@ -274,28 +261,21 @@ impl Controller {
         tables: &Tables,
         namespace: &Namespace,
     ) -> Option<GrowthProgress> {
-        let (Role::Leading(leader), Some(_)) = (&self.role, namespace.growth) else {
-            return None;
-        };
-        let mut no_actions = Vec::new();
-        let ctx = StepContext::new(now, tables, &self.settings, &mut no_actions);
-        Some(leader.growth_progress(&ctx, namespace))
+        namespace.growth?;
+        self.query(now, tables, |leader, ctx| {
+            growth_progress(ctx, &leader.shards, namespace)
+        })
     }
 
     /// Returns the feature level that each member supports, or `None` if this manager is not the leader.
     pub fn member_levels(&self, tables: &Tables) -> Option<MemberLevels> {
-        match &self.role {
-            Role::Following { .. } => None,
-            Role::Leading(leader) => Some(leader.member_levels(tables)),
-        }
+        let Leader { levels, facts, .. } = self.leader()?;
+        Some(levels.members(tables, &facts.nodes, &facts.index))
     }
 
     /// Returns the nodes that may still use tables older than `revision`, or `None` if this manager is not the leader.
     pub fn behind(&self, tables: &Tables, revision: Revision) -> Option<Vec<NodeId>> {
-        match &self.role {
-            Role::Following { .. } => None,
-            Role::Leading(leader) => Some(leader.nodes_behind(tables, revision)),
-        }
+        Some(nodes_behind(&self.leader()?.facts.nodes, tables, revision))
     }
 
     /// Returns the obstacles to taking a node down, or `None` unless this manager is the active leader.
@@ -308,11 +288,11 @@ impl Controller {
         let Role::Leading(leader) = &mut self.role else {
             return None;
         };
-        let mut no_actions = Vec::new();
-        let ctx = StepContext::new(now, tables, &self.settings, &mut no_actions);
-        leader
-            .is_active()
-            .then(|| leader.safety_obstacles(&ctx, query))
+        let mut step = Step::new(now, tables, &self.settings);
+        let (ctx, checkpoints) = (leader.facts.context(&mut step), &mut leader.checkpoints);
+        let obstacles =
+            || checkpoints.safety_obstacles(&ctx, &leader.shards, &leader.health, query);
+        ctx.term.is_active().then(obstacles)
     }
 
     /// Processes one input. `tables` are this manager's tables, and must be at least as new as in the previous call.
@@ -327,41 +307,29 @@ impl Controller {
         match &mut self.role {
             Role::Following { leader } => refuse(input, *leader, out),
             Role::Leading(leader) => {
-                let mut ctx = StepContext::new(now, tables, &self.settings, out);
-                leader.step(&mut ctx, input);
-                ctx.finish(leader.term());
+                let mut step = Step::new(now, tables, &self.settings);
+                leader.step(&mut step, input);
+                step.finish(leader.facts.term.number(), out);
             }
         }
     }
 
     fn on_elected(&mut self, now: Instant, term: u64) {
-        let new = match &self.role {
-            Role::Leading(leader) => leader.term() < term,
-            Role::Following { .. } => true,
-        };
-        if new {
-            self.role = Role::Leading(Box::new(Leader::new(term, self.clock, now)));
+        if self.leader().is_none_or(|it| it.facts.term.number() < term) {
+            let term = Term::new(term, self.settings.election_timeout_max, now);
+            self.role = Role::Leading(Box::new(Leader::new(term, self.clock)));
         }
     }
 
     /// Returns whether this manager is the leader and may grant leases at `now`.
     pub fn may_grant(&self, now: Instant, tables: &Tables) -> bool {
-        match &self.role {
-            Role::Leading(leader) => leader.may_grant(now, tables, &self.settings),
-            Role::Following { .. } => false,
-        }
+        self.leader()
+            .is_some_and(|it| it.facts.term.may_grant(now, tables))
     }
 
     /// Returns the latest report that this leader has received about the replica.
-    pub fn report(
-        &self,
-        shard: ShardId,
-        replica: ReplicaId,
-    ) -> Option<&super::message::ReplicaReport> {
-        match &self.role {
-            Role::Leading(leader) => leader.nodes.report(shard, replica),
-            Role::Following { .. } => None,
-        }
+    pub fn report(&self, shard: ShardId, replica: ReplicaId) -> Option<&ReplicaReport> {
+        self.leader()?.facts.nodes.report(shard, replica)
     }
 
     /// Returns the progress of the shard's failover, or `None` if none is in progress or this manager is not the
@@ -372,22 +340,33 @@ impl Controller {
         tables: &Tables,
         shard: ShardId,
     ) -> Option<FailoverProgress> {
-        match &self.role {
-            Role::Following { .. } => None,
-            Role::Leading(leader) => {
-                let mut no_actions = Vec::new();
-                let ctx = StepContext::new(now, tables, &self.settings, &mut no_actions);
-                leader.progress(&ctx, shard)
-            }
-        }
+        self.query(now, tables, |leader, ctx| {
+            Promotion::of(ctx, &leader.shards, shard).map(|it| it.progress())
+        })?
     }
 
     /// Returns the shards for which this leader has a failover in progress. They get no leases.
     pub fn latched(&self) -> Vec<ShardId> {
+        self.leader()
+            .map_or_else(Vec::new, |it| it.shards.latched().collect())
+    }
+
+    fn leader(&self) -> Option<&Leader> {
         match &self.role {
-            Role::Leading(leader) => leader.latched().collect(),
-            Role::Following { .. } => Vec::new(),
+            Role::Leading(leader) => Some(leader),
+            Role::Following { .. } => None,
         }
+    }
+
+    /// Reads the leader's state outside a step. Returns `None` if this manager is not the leader.
+    fn query<T>(
+        &self,
+        now: Instant,
+        tables: &Tables,
+        read: impl FnOnce(&Leader, &StepContext) -> T,
+    ) -> Option<T> {
+        let (leader, mut step) = (self.leader()?, Step::new(now, tables, &self.settings));
+        Some(read(leader, &leader.facts.context(&mut step)))
     }
 }
 

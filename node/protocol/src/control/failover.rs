@@ -26,8 +26,9 @@ pub(super) struct Failover {
 /// The state of the seal request to one replica.
 #[derive(Debug, Default)]
 struct PromiseRequest {
-    /// The time of the last request, and whether that request said that the old primary's leases had ended.
-    last: Option<(Instant, bool)>,
+    sent_at: Option<Instant>,
+    /// Whether the last request said that the old primary's leases had ended.
+    leases_ended: bool,
     promise: Promise,
     /// True if the replica reported that it is missing or incomplete. The leader keeps retrying, but does not wait for
     /// it.
@@ -43,6 +44,14 @@ enum Promise {
     Given,
     /// In addition, the replica's log is frozen at `last`, so it may be promoted.
     Sealed { last: LogPosition, since: Instant },
+}
+
+/// The response that the failover needs from a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Needs {
+    Promise,
+    /// The replica is a candidate, so the end of its log is needed too.
+    Seal,
 }
 
 /// A replica's response to a seal request.
@@ -62,7 +71,8 @@ impl Failover {
     /// Starts a failover from `primary` in `old_epoch` to `epoch`. `last_grant_at` is the time of this leader's last
     /// heartbeat response to the primary. Later responses grant no lease for the shard.
     pub(super) fn new(
-        (old_epoch, epoch): (Epoch, Epoch),
+        old_epoch: Epoch,
+        epoch: Epoch,
         primary: ProcessId,
         last_grant_at: Option<Instant>,
         preferred: Option<ReplicaId>,
@@ -133,7 +143,7 @@ impl Failover {
     pub(super) fn try_request(
         &mut self,
         replica: ReplicaId,
-        candidate: bool,
+        needs: Needs,
         leases_ended: bool,
         now: Instant,
         retry: Duration,
@@ -141,16 +151,15 @@ impl Failover {
         let request = self.copies.entry(replica).or_default();
         let done = match request.promise {
             Promise::Awaited => false,
-            Promise::Given => !candidate,
+            Promise::Given => needs == Needs::Promise,
             Promise::Sealed { .. } => true,
         };
         // Resend at once when the leases are known to have ended, so that a witness can stop waiting out its grace
         // period.
-        let due =
-            |(at, was_over): (Instant, bool)| now.since(at) >= retry || (leases_ended && !was_over);
-        let send = !done && request.last.is_none_or(due);
+        let due = |at| now.since(at) >= retry || (leases_ended && !request.leases_ended);
+        let send = !done && request.sent_at.is_none_or(due);
         if send {
-            request.last = Some((now, leases_ended));
+            (request.sent_at, request.leases_ended) = (Some(now), leases_ended);
         }
         send
     }
@@ -269,7 +278,7 @@ mod tests {
 
     /// Returns a failover from epoch 1, whose primary was node 1's second incarnation, to epoch 2.
     fn failover() -> Failover {
-        Failover::new((Epoch(1), Epoch(2)), process(1, 2), None, None)
+        Failover::new(Epoch(1), Epoch(2), process(1, 2), None, None)
     }
 
     fn sealed(version: u64) -> PromiseResponse {
@@ -281,7 +290,8 @@ mod tests {
     fn seal_is_retried_after_the_interval_or_when_the_old_leases_end() {
         let mut failover = failover();
         let replica = process(2, 1).copy();
-        let mut request = |ms, over| failover.try_request(replica, true, over, at(ms), RETRY);
+        let mut request =
+            |ms, over| failover.try_request(replica, Needs::Seal, over, at(ms), RETRY);
         let sent = [
             (0, false),
             (199, false),
@@ -299,8 +309,8 @@ mod tests {
         let witness = process(2, 1);
         failover.on_response(Epoch(2), witness, PromiseResponse::Promised, at(0));
         assert!(failover.promised(witness.copy()));
-        assert!(!failover.try_request(witness.copy(), false, false, at(1), RETRY));
-        assert!(failover.try_request(witness.copy(), true, false, at(1), RETRY));
+        assert!(!failover.try_request(witness.copy(), Needs::Promise, false, at(1), RETRY));
+        assert!(failover.try_request(witness.copy(), Needs::Seal, false, at(1), RETRY));
     }
 
     #[test]

@@ -41,67 +41,38 @@
 
 use super::controller::Action;
 use super::failover::Failover;
-use super::leader::Leader;
+use super::health::ShardHealth;
 use super::message::SealRequest;
+use super::shards::Shards;
 use super::step_context::StepContext;
 use crate::detector::Liveness;
 use crate::policy::ConflictPolicy;
 use crate::tables::ShardRow;
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
-use understudy_proto::ids::{Epoch, NodeId, ProcessId, ReplicaId, ShardId};
+use understudy_proto::ids::{Epoch, NodeId, ReplicaId, ShardId};
 
-/// The maximum number of times that the isolation wait doubles, which gives about an hour and a half.
-const DOUBLINGS_MAX: u32 = 10;
 /// A probe response still counts if it arrived up to this long before the shard's previous check. Probes are per node,
 /// so the check of another shard may have sent the probe earlier.
 const PROBE_SLACK: Duration = Duration::from_millis(1_000);
 
-/// Tracks whether the leader reaches the nodes' internal ports. A probe is an empty seal request, to which all versions
-/// respond.
+/// Probes whether the leader reaches the nodes' internal ports before it acts. A probe is an empty seal request, to which
+/// all versions respond.
 #[derive(Debug, Default)]
-pub(super) struct Probes {
-    sent: BTreeMap<NodeId, Instant>,
-    responded: BTreeMap<NodeId, Responses>,
+pub(super) struct Isolation {
+    probed_at: BTreeMap<NodeId, Instant>,
 }
 
-/// The first and the last response of a node's current process.
-#[derive(Clone, Copy, Debug)]
-struct Responses {
-    process: ProcessId,
-    first: Instant,
-    last: Instant,
-}
-
-impl Probes {
-    pub(super) fn on_response(&mut self, process: ProcessId, now: Instant) {
-        let first = self
-            .responses_of(process)
-            .map_or(now, |responses| responses.first);
-        let responses = Responses {
-            process,
-            first,
-            last: now,
-        };
-        self.responded.insert(process.node, responses);
-    }
-
-    fn responses_of(&self, process: ProcessId) -> Option<Responses> {
-        let responses = self.responded.get(&process.node).copied();
-        responses.filter(|responses| responses.process == process)
-    }
-}
-
-impl Leader {
-    /// Begins a failover if the shard's primary is isolated and another replica would do better. `last_check` is the
-    /// time of the shard's previous check.
-    pub(super) fn end_isolation(
+impl Isolation {
+    /// Begins a failover if the shard's primary is isolated and another replica would do better.
+    pub(super) fn check(
         &mut self,
         ctx: &mut StepContext,
+        shards: &mut Shards,
         shard: ShardId,
-        row: &ShardRow,
-        last_check: Instant,
+        health: &mut ShardHealth,
     ) {
+        let row = &ctx.tables.shards()[&shard];
         let Some(primary) = row.primary.filter(|_| !row.is_in_sync()) else {
             return;
         };
@@ -111,14 +82,10 @@ impl Leader {
             return;
         }
         let followers = row.copies().filter(|replica| {
-            *replica != primary.copy()
-                && !row.leaving.contains(replica)
-                && self.is_running(ctx, *replica)
+            *replica != primary.copy() && !row.leaving.contains(replica) && ctx.is_running(*replica)
         });
         let followers: Vec<ReplicaId> = followers.collect();
-        if !self.check_isolation_overdue(ctx, shard, &followers)
-            || self.shards.of(shard).is_changing()
-        {
+        if !health.check_isolation(ctx, &followers) || shards.of(shard).is_changing() {
             return;
         }
         // A secondary whose heartbeats are missing may be partitioned only from the managers, and still replicate. So
@@ -126,24 +93,21 @@ impl Leader {
         let mut unobserved = row
             .secondaries
             .iter()
-            .filter(|replica| self.liveness(ctx, replica.node) != Liveness::Alive);
-        let links = self.link_report(ctx, primary.node);
+            .filter(|replica| ctx.liveness(replica.node) != Liveness::Alive);
+        let links = ctx.link_report(primary.node);
         if unobserved.any(|replica| links.is_none_or(|report| report.heard.contains(&replica.node)))
         {
             return;
         }
-        let successors = self.successors(ctx, shard, row, &followers);
+        let successors = successors(ctx, shard, row, &followers);
         if successors.is_empty() {
             return;
         }
         row.complete_replicas()
             .for_each(|replica| self.probe(ctx, replica));
         let responses = |replica: &ReplicaId| {
-            let responses = self
-                .health
-                .probes
-                .responses_of(ctx.tables.process_of(*replica)?);
-            responses.filter(|responses| responses.last >= last_check - PROBE_SLACK)
+            let responses = ctx.nodes.responses_of(ctx.tables.process_of(*replica)?);
+            responses.filter(|responses| responses.last >= health.checked_before() - PROBE_SLACK)
         };
         let responds = |replica: &ReplicaId| responses(replica).is_some();
         // After its process starts, a witness refuses seals for the longest lease that was ever configured
@@ -158,129 +122,95 @@ impl Leader {
         if !lease_can_end || !successors.iter().any(responds) {
             return;
         }
-        self.begin_failover(ctx, shard, Epoch::ZERO, None);
+        shards.begin_failover(ctx, shard, Epoch::ZERO, None);
         // Exclude the old primary long enough for its lease, one more lease in which it still sends beacons, and the
         // witnesses' grace period. `lease_longest` is the longest lease that may currently be valid.
         let leases = ctx.tables.settings().lease_longest.scale(4, 1);
         let until = ctx.now + ctx.isolation_wait().max(leases);
-        self.shards
-            .change_failover(shard, |failover| failover.exclude(primary.copy(), until));
-        if let Some(health) = self.health.shards.get_mut(&shard) {
-            health.failovers += 1;
-        }
-    }
-
-    /// Returns whether all `followers` have been unreachable for the whole isolation wait. Resets the doubling if one
-    /// is reachable.
-    fn check_isolation_overdue(
-        &mut self,
-        ctx: &StepContext,
-        shard: ShardId,
-        followers: &[ReplicaId],
-    ) -> bool {
-        let Some(health) = self.health.shards.get_mut(&shard) else {
-            return false;
-        };
-        let mut shortest = None;
-        for replica in followers {
-            let Some(unreachable) = health.unreachable.get(replica) else {
-                health.failovers = 0;
-                return false;
-            };
-            let lasted = ctx.now.since(unreachable.since);
-            shortest = Some(shortest.map_or(lasted, |other| lasted.min(other)));
-        }
-        let factor = 1 << health.failovers.min(DOUBLINGS_MAX);
-        shortest >= Some(ctx.isolation_wait().scale(factor, 1))
-    }
-
-    /// Returns the secondaries that could replicate as primary, and lack nothing that another secondary has.
-    fn successors(
-        &self,
-        ctx: &StepContext,
-        shard: ShardId,
-        row: &ShardRow,
-        followers: &[ReplicaId],
-    ) -> Vec<ReplicaId> {
-        let position =
-            |replica: &ReplicaId| self.nodes.report(shard, *replica).map(|report| report.last);
-        let exists = |replica: &&ReplicaId| {
-            ctx.tables.process_of(**replica).is_some() && !ctx.tables.is_lost(**replica)
-        };
-        let positions: Option<Vec<_>> = row
-            .secondaries
-            .iter()
-            .filter(exists)
-            .map(position)
-            .collect();
-        let Some(furthest) = positions.into_iter().flatten().max() else {
-            return Vec::new();
-        };
-        let has_partner = |replica: &ReplicaId| {
-            let mut others = followers.iter().filter(|other| *other != replica);
-            others.any(|other| {
-                self.health
-                    .outages
-                    .between(replica.node, other.node)
-                    .is_none()
-            })
-        };
-        // A successor must be undamaged (sound), and its node must be up, serving and not draining (usable).
-        let qualifies = |replica: &&ReplicaId| {
-            row.is_secondary(**replica)
-                && self.is_sound(shard, **replica)
-                && self.is_usable(ctx, replica.node)
-                && position(replica) == Some(furthest)
-                && has_partner(replica)
-        };
-        followers.iter().filter(qualifies).copied().collect()
-    }
-
-    /// Returns whether the failover replaces an isolated primary, and one of the `unsealed` secondaries is ahead of
-    /// every sealed one. The wait for that secondary ends when it stops responding, or when the old primary becomes a
-    /// candidate again.
-    pub(super) fn lacks_best_successor(
-        &self,
-        ctx: &StepContext,
-        shard: ShardId,
-        failover: &Failover,
-        row: &ShardRow,
-        unsealed: &[ReplicaId],
-    ) -> bool {
-        if row.is_in_sync() || !failover.is_excluded(failover.primary().copy(), ctx.now) {
-            return false;
-        }
-        let sealed = row
-            .secondaries
-            .iter()
-            .filter_map(|replica| failover.sealed(*replica))
-            .max();
-        let responds = |replica: &ReplicaId| {
-            let responses = ctx
-                .tables
-                .process_of(*replica)
-                .and_then(|process| self.health.probes.responses_of(process));
-            responses.is_some_and(|responses| ctx.now.since(responses.last) <= PROBE_SLACK)
-        };
-        let unsealed = unsealed
-            .iter()
-            .filter(|replica| row.is_secondary(**replica) && responds(replica));
-        let mut reports = unsealed.filter_map(|replica| self.nodes.report(shard, *replica));
-        reports.any(|report| Some(report.last) > sealed)
+        shards.change_failover(shard, |failover| failover.exclude(primary.copy(), until));
+        health.on_isolation_failover();
     }
 
     fn probe(&mut self, ctx: &mut StepContext, replica: ReplicaId) {
-        let sent = self.health.probes.sent.get(&replica.node);
+        let sent = self.probed_at.get(&replica.node);
         let is_due = sent.is_none_or(|at| ctx.now.since(*at) >= ctx.settings.request_retry);
         let Some(to) = ctx.tables.process_of(replica).filter(|_| is_due) else {
             return;
         };
-        self.health.probes.sent.insert(replica.node, ctx.now);
+        self.probed_at.insert(replica.node, ctx.now);
         ctx.out.push(Action::Seal(SealRequest {
             to,
-            term: self.term(),
+            term: ctx.term.number(),
             seals: Vec::new(),
             longest: ctx.tables.settings().lease_ever,
         }));
     }
+}
+
+/// Returns the secondaries that could replicate as primary, and lack nothing that another secondary has.
+fn successors(
+    ctx: &StepContext,
+    shard: ShardId,
+    row: &ShardRow,
+    followers: &[ReplicaId],
+) -> Vec<ReplicaId> {
+    let position =
+        |replica: &ReplicaId| ctx.nodes.report(shard, *replica).map(|report| report.last);
+    let exists = |replica: &&ReplicaId| {
+        ctx.tables.process_of(**replica).is_some() && !ctx.tables.is_lost(**replica)
+    };
+    let positions: Option<Vec<_>> = row
+        .secondaries
+        .iter()
+        .filter(exists)
+        .map(position)
+        .collect();
+    let Some(furthest) = positions.into_iter().flatten().max() else {
+        return Vec::new();
+    };
+    let has_partner = |replica: &ReplicaId| {
+        let mut others = followers.iter().filter(|other| *other != replica);
+        others.any(|other| ctx.outages.between(replica.node, other.node).is_none())
+    };
+    // A successor must be undamaged (sound), and its node must be up, serving and not draining (usable).
+    let qualifies = |replica: &&ReplicaId| {
+        row.is_secondary(**replica)
+            && ctx.is_sound(shard, **replica)
+            && ctx.is_usable(replica.node)
+            && position(replica) == Some(furthest)
+            && has_partner(replica)
+    };
+    followers.iter().filter(qualifies).copied().collect()
+}
+
+/// Returns whether the failover replaces an isolated primary, and one of the `unsealed` secondaries is ahead of
+/// every sealed one. The wait for that secondary ends when it stops responding, or when the old primary becomes a
+/// candidate again.
+pub(super) fn lacks_best_successor(
+    ctx: &StepContext,
+    shard: ShardId,
+    failover: &Failover,
+    row: &ShardRow,
+    unsealed: &[ReplicaId],
+) -> bool {
+    if row.is_in_sync() || !failover.is_excluded(failover.primary().copy(), ctx.now) {
+        return false;
+    }
+    let sealed = row
+        .secondaries
+        .iter()
+        .filter_map(|replica| failover.sealed(*replica))
+        .max();
+    let responds = |replica: &ReplicaId| {
+        let responses = ctx
+            .tables
+            .process_of(*replica)
+            .and_then(|process| ctx.nodes.responses_of(process));
+        responses.is_some_and(|responses| ctx.now.since(responses.last) <= PROBE_SLACK)
+    };
+    let unsealed = unsealed
+        .iter()
+        .filter(|replica| row.is_secondary(**replica) && responds(replica));
+    let mut reports = unsealed.filter_map(|replica| ctx.nodes.report(shard, *replica));
+    reports.any(|report| Some(report.last) > sealed)
 }

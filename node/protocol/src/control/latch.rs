@@ -6,25 +6,24 @@
 //! will finish it.
 
 use super::failover::Failover;
-use super::leader::Leader;
-use super::shards::ShardActivity;
+use super::shards::Shards;
 use super::step_context::StepContext;
 use crate::detector::Liveness;
 use crate::tables::ShardRow;
 use understudy_proto::ids::{Epoch, ProcessId, ReplicaId, ShardId};
 
-impl Leader {
+impl Shards {
     /// Begins a failover for every shard whose primary has exited, was superseded or is down, or whose store is lost or
     /// has failed.
     pub(super) fn fail_over_lost_primaries(&mut self, ctx: &mut StepContext) {
-        let lost = |p: &&ProcessId| {
-            ctx.tables.has_ended(**p)
-                || ctx.tables.process_of(p.copy()) != Some(**p)
+        let lost = |p: &ProcessId| {
+            ctx.tables.has_ended(*p)
+                || ctx.tables.process_of(p.copy()) != Some(*p)
                 || ctx.tables.is_lost(p.copy())
-                || self.nodes.store_failed_since(**p).is_some()
-                || self.liveness(ctx, p.node) == Liveness::Down
+                || ctx.nodes.store_failed_since(*p).is_some()
+                || ctx.liveness(p.node) == Liveness::Down
         };
-        let lost: Vec<ProcessId> = self.index.primaries.keys().filter(lost).copied().collect();
+        let lost = Vec::from_iter(ctx.index.primaries().filter(lost));
         for process in lost {
             self.fail_over_process(ctx, process);
         }
@@ -32,22 +31,18 @@ impl Leader {
 
     /// Begins a failover for every shard whose primary is `process`.
     pub(super) fn fail_over_process(&mut self, ctx: &mut StepContext, process: ProcessId) {
-        let Some(primaries) = self.index.primaries.get(&process) else {
-            return;
-        };
-        let shards: Vec<ShardId> = primaries.shards.iter().copied().collect();
-        for shard in shards {
+        for shard in ctx.index.led_by(process).shards.iter().copied() {
             self.begin_failover(ctx, shard, Epoch::ZERO, None);
         }
     }
 
     /// Returns whether the shard's failover is in progress, in which case no process gets a lease for it.
     pub(super) fn is_latched(&self, shard: ShardId) -> bool {
-        self.shards.of(shard).failover.is_some()
+        self.of(shard).failover.is_some()
     }
 
     pub(super) fn latched(&self) -> impl Iterator<Item = ShardId> {
-        self.shards.failing_over().map(|(shard, _)| shard)
+        self.failing_over().map(|(shard, _)| shard)
     }
 
     /// Latches the shard and starts its failover, or raises the epoch of a failover in progress.
@@ -79,15 +74,15 @@ impl Leader {
         };
         let recorded = row.begun.map_or(Epoch::ZERO, |b| b.epoch);
         let epoch = at_least.max(row.epoch.next()).max(recorded);
-        let last_grant = self.nodes.last_granted(primary);
-        self.shards.change(shard, |it| {
+        let last_grant = ctx.nodes.last_granted(primary);
+        self.change(shard, |it| {
             if let Some(failover) = &mut it.failover {
                 return failover.raise(epoch);
             }
             let successor = it.hand_over.as_ref().map(|h| h.successor);
             let recorded = row.begun.and_then(|b| b.preferred);
             let preferred = preferred.or(successor).or(recorded);
-            let failover = Failover::new((row.epoch, epoch), primary, last_grant, preferred);
+            let failover = Failover::new(row.epoch, epoch, primary, last_grant, preferred);
             it.failover = Some(failover);
             true
         })
@@ -95,18 +90,8 @@ impl Leader {
 
     /// Synchronizes the latch with the shard's row: resumes a failover that an earlier leader began, and releases one
     /// that has finished.
-    pub(super) fn sync_latch(
-        &mut self,
-        ctx: &mut StepContext,
-        shard: ShardId,
-        row: Option<&ShardRow>,
-    ) {
-        let Some(row) = row else {
-            self.shards
-                .change(shard, |it| *it = ShardActivity::default());
-            return;
-        };
-        let finished = self.shards.change(shard, |it| {
+    pub(super) fn sync_latch(&mut self, ctx: &StepContext, shard: ShardId, row: &ShardRow) {
+        let finished = self.change(shard, |it| {
             it.hand_over.take_if(|h| h.epoch < row.epoch);
             it.failover.take_if(|f| f.old_epoch() < row.epoch)
         });

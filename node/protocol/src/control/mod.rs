@@ -5,32 +5,37 @@
 //! leadership. [`NodeControl`] builds a node's heartbeats and tracks its leases. Neither does I/O or reads a clock: the
 //! driver does both.
 //!
-//! - `controller` is the entry point, `leader` sets the order in which an input is processed, and `step_context` holds the
-//!   arguments and output of one step.
-//! - `grant` responds to heartbeats and grants leases. `node` and `lease` are the node's side.
+//! - `controller` is the entry point, and `step_context` holds the arguments and output of one step. `leader` lists the
+//!   parts of the leader's state, and sets the order in which they process an input.
+//! - `grant` responds to heartbeats and grants leases. `assignment_request` handles the primaries' requests in them.
+//!   `node` and `lease` are the node's side.
 //! - `latch` begins failovers, `failover` tracks the replicas' promises, and `promotion` promotes one replica.
 //!   `hand_over` changes the primary gracefully, and `stall` replaces a primary that cannot commit. `describe`
 //!   collects the data that the operator sees before a forced promotion. `shutdown` is a node's graceful shutdown.
 //! - `mode_change` hands over the shards of a namespace whose mode has changed, and `growth` those of one that gets more shards.
 //! - `health` finds degraded replicas from the traffic that nodes receive (`arrivals`), `outages` remembers broken
 //!   links, and `isolation` replaces a primary that reaches no replica.
-//! - `plan` finds a shard's next change, and `placement` chooses nodes for replicas. `balance` and `near_writers` move
-//!   replicas and primaries to better nodes, by the counts in `load`. `moves` tracks the replicas that are moving.
-//!   `damaged_store` decides when a damaged store may be discarded.
-//! - `agents` requests process restarts, `clock` keeps the cluster time, `sessions` expires client sessions,
-//!   `features` raises the cluster's feature
-//!   level, and `stale_nodes` finds nodes with outdated tables. `safety` decides whether the next node may be taken down.
-//! - `nodes`, `process_status`, `shards` and `shard_index` hold the leader's in-memory state. `lag` reports replication
-//!   lag, `node_problems` the nodes' own problems, and `message` defines the messages.
+//! - `plan` finds the next change of each shard in `dirty`, and `placement` chooses nodes for replicas. `balance` and
+//!   `near_writers` move replicas and primaries to better nodes, by the counts in `load`. `moves` tracks the replicas
+//!   that are moving. `damaged_store` decides when a damaged store may be discarded.
+//! - `agents` requests process restarts, `clock` keeps the cluster time, `sessions` expires client sessions, `features`
+//!   raises the cluster's feature level, and `stale_nodes` finds nodes with outdated tables. `safety` decides whether the
+//!   next node may be taken down.
+//! - `term`, `nodes`, `process_status` and `shard_index` hold the facts that all decisions read, and `availability`
+//!   judges nodes and replicas by them. `shards` holds each shard's work in progress.
+//! - `lag` reports replication lag, `node_problems` the nodes' own problems, and `message` defines the messages.
 //! - `mutants` lists deliberate bugs that the tests must catch.
 
 mod agents;
 mod arrivals;
+mod assignment_request;
+mod availability;
 mod balance;
 mod clock;
 mod controller;
 pub mod damaged_store;
 pub mod describe;
+mod dirty;
 mod failover;
 mod features;
 mod grant;
@@ -66,6 +71,7 @@ pub mod shutdown;
 mod stale_nodes;
 mod stall;
 mod step_context;
+mod term;
 mod time_bounds;
 
 pub use arrivals::Arrival;

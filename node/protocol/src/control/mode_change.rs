@@ -5,7 +5,7 @@
 //! The pending shards follow from the tables, so a new leader continues the change.
 
 use super::failover::Failover;
-use super::leader::Leader;
+use super::shards::Shards;
 use super::step_context::StepContext;
 use crate::tables::{ReplicationMode, ShardRow, Tables};
 use crate::time::Instant;
@@ -35,16 +35,10 @@ impl ModeChanges {
             self.0.remove(&shard);
         }
     }
-}
 
-impl Leader {
-    pub(super) fn change_modes(&mut self, ctx: &mut StepContext) {
-        let mut free = CONCURRENT_MAX.saturating_sub(self.active_mode_changes(ctx));
-        let due = self
-            .mode_changes
-            .0
-            .iter()
-            .filter(|(_, at)| free > 0 && **at <= ctx.now);
+    pub(super) fn drive(&mut self, ctx: &mut StepContext, shards: &mut Shards) {
+        let mut free = CONCURRENT_MAX.saturating_sub(self.active_mode_changes(ctx, shards));
+        let due = self.0.iter().filter(|(_, at)| free > 0 && **at <= ctx.now);
         let mut due: Vec<(Instant, ShardId)> = due.map(|(shard, at)| (*at, *shard)).collect();
         // The longest wait goes first, so that shards whose attempts keep failing do not starve the others.
         due.sort_unstable();
@@ -52,54 +46,27 @@ impl Leader {
             if free == 0 {
                 return;
             }
-            let wait = match self.mode_change_target(ctx, shard) {
+            let primary = ctx.tables.shard(shard).and_then(|row| row.primary);
+            let wait = match primary.zip(mode_change_target(ctx, shards, shard)) {
                 Some((primary, target)) => {
-                    self.request_hand_over(ctx, shard, target, primary);
+                    shards.request_hand_over(ctx, shard, target, primary.copy());
                     free -= 1;
                     ctx.settings.hand_over_limit.scale(RETRY_LIMITS, 1)
                 }
                 None => ctx.settings.request_retry,
             };
-            self.mode_changes.0.insert(shard, ctx.now + wait);
+            self.0.insert(shard, ctx.now + wait);
         }
     }
 
     /// Counts the attempts in progress. A failover whose primary is gone may last indefinitely, and does not count.
-    fn active_mode_changes(&self, ctx: &StepContext) -> usize {
-        let holding = self.shards.handing_over().map(|(shard, _)| shard);
-        let sealing = self.shards.failing_over().filter(|(_, failover)| {
-            failover.keeps_primary() && self.is_reachable(ctx, failover.primary().copy())
+    fn active_mode_changes(&self, ctx: &StepContext, shards: &Shards) -> usize {
+        let holding = shards.handing_over().map(|(shard, _)| shard);
+        let sealing = shards.failing_over().filter(|(_, failover)| {
+            failover.keeps_primary() && ctx.is_reachable(failover.primary().copy())
         });
         let active = holding.chain(sealing.map(|(shard, _)| shard));
-        active
-            .filter(|shard| self.mode_changes.0.contains_key(shard))
-            .count()
-    }
-
-    /// Returns the primary and the replica for which its hand-over waits, or `None` if the shard cannot change now.
-    ///
-    /// For `in_sync`, that replica is the slowest one that the minimum needs. For `lazy` it is the primary itself,
-    /// because every hand-over of an `in_sync` shard already waits for the in-sync set.
-    fn mode_change_target(
-        &self,
-        ctx: &StepContext,
-        shard: ShardId,
-    ) -> Option<(ReplicaId, ReplicaId)> {
-        let row = ctx.tables.shard(shard)?;
-        let primary = row.primary?.copy();
-        if self.shards.of(shard).is_changing() || !self.is_reachable(ctx, primary) {
-            return None;
-        }
-        let settings = &ctx.tables.namespace(row.namespace)?.settings;
-        if settings.mode == ReplicationMode::Lazy || settings.min_in_sync == 1 {
-            return Some((primary, primary));
-        }
-        let mut secondaries = row.secondaries.clone();
-        secondaries.retain(|replica| self.may_take_over(ctx, shard, *replica));
-        secondaries
-            .sort_by_key(|replica| Reverse(self.nodes.report(shard, *replica).map(|it| it.last)));
-        let others_needed = settings.min_in_sync as usize - 1;
-        Some((primary, *secondaries.get(others_needed - 1)?))
+        active.filter(|shard| self.0.contains_key(shard)).count()
     }
 }
 
@@ -107,4 +74,25 @@ impl Leader {
 /// catch up, so a change would leave fewer candidates just after a failure.
 pub(super) fn is_mode_change(tables: &Tables, failover: &Failover, row: &ShardRow) -> bool {
     failover.keeps_primary() && row.forcing().is_none() && tables.is_changing_mode(row)
+}
+
+/// Returns the replica for which the hand-over waits, or `None` if the shard cannot change now.
+///
+/// For `in_sync`, that replica is the slowest one that the minimum needs. For `lazy` it is the primary itself,
+/// because every hand-over of an `in_sync` shard already waits for the in-sync set.
+fn mode_change_target(ctx: &StepContext, shards: &Shards, shard: ShardId) -> Option<ReplicaId> {
+    let row = ctx.tables.shard(shard)?;
+    let primary = row.primary?.copy();
+    if shards.of(shard).is_changing() || !ctx.is_reachable(primary) {
+        return None;
+    }
+    let settings = &ctx.tables.namespace(row.namespace)?.settings;
+    if settings.mode == ReplicationMode::Lazy || settings.min_in_sync == 1 {
+        return Some(primary);
+    }
+    let mut secondaries = row.secondaries.clone();
+    secondaries.retain(|replica| ctx.may_take_over(shard, *replica));
+    secondaries.sort_by_key(|replica| Reverse(ctx.nodes.report(shard, *replica).map(|it| it.last)));
+    let others_needed = settings.min_in_sync as usize - 1;
+    secondaries.get(others_needed - 1).copied()
 }

@@ -7,9 +7,9 @@
 //! limit to one. The limit also applies within each namespace. So small shards move in parallel, and the large shards of a
 //! namespace one at a time.
 
-use super::leader::Leader;
+use super::dirty::Dirty;
 use super::load::{Counts, Role};
-use super::message::Condition;
+use super::shards::Shards;
 use super::step_context::StepContext;
 use crate::tables::sites::Spread;
 use crate::tables::{RowOp, ShardRow, Tables};
@@ -44,12 +44,20 @@ struct Move {
     no_hand_over_before: Instant,
 }
 
+pub(super) enum MoveEnd {
+    /// The move has failed, and its extra replica is still in the row.
+    Cancelled,
+    /// The move has finished, or its extra replica is not in the row.
+    Settled(ShardId),
+}
+
 impl Moves {
     fn insert(
         &mut self,
         shard: ShardId,
         row: &ShardRow,
-        (source, target): (Option<ReplicaId>, ReplicaId),
+        source: Option<ReplicaId>,
+        target: ReplicaId,
         now: Instant,
     ) {
         let new = Move {
@@ -141,41 +149,27 @@ impl Moves {
         }
         changes
     }
-}
 
-impl Leader {
     /// Continues the moves of earlier leaders: the replicas that a shard has beyond enough complete ones. These include
     /// replacements, because a node that is down now may have been up when the transfer began.
-    pub(super) fn adopt_moves(&mut self, ctx: &StepContext) {
+    pub(super) fn adopt(&mut self, ctx: &StepContext, shards: &Shards) {
         for (shard, row) in ctx.tables.shards() {
             let (complete, required) = (row.complete_replicas().count(), required(ctx.tables, row));
             let target = match row.joining.difference(&row.leaving).next() {
                 Some(joining) if complete >= required => Some(*joining),
-                _ if complete > required => self.likely_target(ctx, row),
+                _ if complete > required => likely_target(ctx, shards, row),
                 _ => None,
             };
             if let Some(target) = target {
-                self.moves.insert(*shard, row, (None, target), ctx.now);
+                self.insert(*shard, row, None, target, ctx.now);
             }
         }
     }
 
-    /// A row does not show which complete replica is new. In the site that must give up a replica, a move goes to the node
-    /// with the lower load. A wrong guess only changes which surplus replica is removed.
-    fn likely_target(&self, ctx: &StepContext, row: &ShardRow) -> Option<ReplicaId> {
-        let spread = Spread::of(ctx.tables, row.complete_replicas());
-        row.complete_replicas().min_by_key(|it| {
-            let in_site = ctx
-                .tables
-                .node(it.node)
-                .map(|node| spread.count(&node.site));
-            (Reverse(in_site), self.load(ctx, Role::Copy, row, it.node))
-        })
-    }
-
-    pub(super) fn start_move(
+    pub(super) fn start(
         &mut self,
         ctx: &mut StepContext,
+        shards: &mut Shards,
         shard: ShardId,
         source: ReplicaId,
         target: ReplicaId,
@@ -183,22 +177,22 @@ impl Leader {
         let Some(row) = ctx.tables.shard(shard) else {
             return;
         };
-        self.moves
-            .insert(shard, row, (Some(source), target), ctx.now);
+        self.insert(shard, row, Some(source), target, ctx.now);
         let (copy, leaving) = (target, false);
-        self.propose_change(ctx, shard, row, RowOp::AddJoining { copy, leaving });
+        shards.propose_change(ctx, shard, row, RowOp::AddJoining { copy, leaving });
     }
 
     /// Forgets the moves that have finished or failed, and adjusts the limit on concurrent moves.
-    pub(super) fn end_moves(&mut self, ctx: &StepContext) {
-        for (shard, mut it) in std::mem::take(&mut self.moves.by_shard) {
-            let report = self.nodes.report(shard, it.target);
+    pub(super) fn end(&mut self, ctx: &StepContext, dirty: &mut Dirty) -> Vec<MoveEnd> {
+        let mut ends = Vec::new();
+        for (shard, mut it) in std::mem::take(&mut self.by_shard) {
+            let report = ctx.nodes.report(shard, it.target);
             let progress = report.map(|report| (report.last, report.transfer_batches));
             let row = ctx.tables.shard(shard);
             let row = row.filter(|row| row.has_replica(it.target));
             if row.is_some_and(|row| row.candidates().any(|replica| replica == it.target)) {
                 // A hand-over may be due.
-                self.dirty.insert(shard);
+                dirty.insert(shard);
             } else if progress != it.progress {
                 (it.progress, it.progress_at) = (progress, ctx.now);
             }
@@ -208,36 +202,44 @@ impl Leader {
             });
             let has_failed = match row {
                 Some(_) => {
-                    ctx.now.since(it.progress_at) >= STALL_MAX || self.is_unwell(it.target.node)
+                    ctx.now.since(it.progress_at) >= STALL_MAX || ctx.is_unwell(it.target.node)
                 }
                 // A replica that is not in the row may only be proposed so far, so wait before forgetting it.
                 None => age >= ctx.settings.proposal_retry.scale(4, 1),
             };
             if age >= SLOW_MOVE {
-                self.moves.slow_down();
+                self.slow_down();
             } else if is_finished {
-                *self.moves.quick.entry(it.namespace).or_default() += 1;
+                *self.quick.entry(it.namespace).or_default() += 1;
             }
             if has_failed && row.is_some() {
                 // Planning removes the extra replica.
-                self.dirty.insert(shard);
-                self.balance.node_changed();
+                dirty.insert(shard);
+                ends.push(MoveEnd::Cancelled);
             } else if is_finished || has_failed {
-                self.balance.row_changed(shard, ctx.tables.shard(shard));
+                ends.push(MoveEnd::Settled(shard));
             } else {
-                self.moves.by_shard.insert(shard, it);
+                self.by_shard.insert(shard, it);
             }
         }
-    }
-
-    /// Returns whether the node's store is full or damaged.
-    fn is_unwell(&self, node: NodeId) -> bool {
-        let status = self.nodes.status(node);
-        status.is_some_and(|it| it.condition() == Condition::StoreUnwell)
+        ends
     }
 }
 
 fn required(tables: &Tables, row: &ShardRow) -> usize {
     let namespace = tables.namespace(row.namespace);
     namespace.map_or(0, |it| it.settings.copies as usize)
+}
+
+/// A row does not show which complete replica is new. In the site that must give up a replica, a move goes to the node
+/// with the lower load. A wrong guess only changes which surplus replica is removed.
+fn likely_target(ctx: &StepContext, shards: &Shards, row: &ShardRow) -> Option<ReplicaId> {
+    let spread = Spread::of(ctx.tables, row.complete_replicas());
+    row.complete_replicas().min_by_key(|it| {
+        let in_site = ctx
+            .tables
+            .node(it.node)
+            .map(|node| spread.count(&node.site));
+        (Reverse(in_site), shards.load(ctx, Role::Copy, row, it.node))
+    })
 }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use understudy_proto::ids::{LogPosition, ReplicaId};
 
 /// Returns the time at which all leases granted by earlier leaders have expired.
-// in promotion.rs: let predecessors = `self.elected_at + self.election_timeout(ctx) + longest; ctx.now`;
+// in promotion.rs: let predecessors = `ctx.term.earlier_grants_end(ctx.tables) + longest; ctx.now`;
 pub fn earlier_leases_end(end: Instant, now: Instant) -> Instant {
     match Mutant::NewLeaderDoesNotWait.on() {
         true => now,
@@ -33,7 +33,7 @@ pub fn promoted(
 }
 
 /// Returns whether the operator has declared a placement target's store lost.
-// in placement.rs: && !`ctx.tables.is_lost(row.copy())`
+// in availability.rs: && !`self.tables.is_lost(row.copy())`
 pub fn is_lost(is_lost: bool) -> bool {
     is_lost && !Mutant::PlaceOnLostStores.on()
 }
@@ -45,7 +45,7 @@ pub fn has_returned(has_returned: bool) -> bool {
 }
 
 /// Returns the time that the leader sends to a node.
-// in grant.rs: let time = `self.clock.time(ctx.now); ctx.tables.clock_ms()`;
+// in grant.rs: let time = `self.clock.time(step.now); step.tables.clock_ms()`;
 pub fn clock_reading(time: Option<ClusterTime>, tables_ms: u64) -> Option<ClusterTime> {
     time.or(Mutant::ClockBeforeStep
         .on()
@@ -53,7 +53,7 @@ pub fn clock_reading(time: Option<ClusterTime>, tables_ms: u64) -> Option<Cluste
 }
 
 /// Returns the time from which a new leader continues.
-// in clock.rs: let carried = `self.time_of_nodes(reached_ms, ctx.now); walls, ctx.now`;
+// in clock.rs: let carried = `time_of_nodes(ctx, reached_ms); walls, ctx.now`;
 pub(super) fn carried_time(
     carried: Option<TimeBounds>,
     walls: Option<ClusterTime>,

@@ -5,9 +5,9 @@
 //! transfer`. It waits until one site has dominated for a while and the last change of primary is long past. Failovers,
 //! drains and operator requests take priority.
 
-use super::leader::Leader;
 use super::load::Role;
 use super::message::WRITERS_PER_HEARTBEAT_MAX;
+use super::shards::Shards;
 use super::step_context::StepContext;
 use crate::tables::ShardRow;
 use crate::time::{Duration, Instant};
@@ -30,8 +30,9 @@ pub(super) struct NearWriters {
     /// The site that last had the required share of the updates, and the time of that report. Kept while the writers
     /// pause.
     writer_sites: BTreeMap<ShardId, (String, Instant)>,
-    /// Each shard's epoch, and when this leader saw it change.
-    epochs: BTreeMap<ShardId, (Epoch, Option<Instant>)>,
+    epochs: BTreeMap<ShardId, Epoch>,
+    /// The time at which this leader last saw each shard's epoch change.
+    moved_at: BTreeMap<ShardId, Instant>,
 }
 
 #[derive(Debug)]
@@ -49,19 +50,14 @@ impl NearWriters {
             self.reports.remove(&shard);
             self.writer_sites.remove(&shard);
             self.epochs.remove(&shard);
+            self.moved_at.remove(&shard);
             return;
         };
-        let known = self.epochs.get(&shard).copied();
-        match known {
-            Some((epoch, _)) if epoch == row.epoch => {}
-            // The first placement does not count as a move.
-            None | Some((Epoch::ZERO, _)) => {
-                self.epochs.insert(shard, (row.epoch, None));
-            }
-            Some(_) => {
-                self.reports.remove(&shard);
-                self.epochs.insert(shard, (row.epoch, Some(now)));
-            }
+        // The first placement does not count as a move.
+        let known = self.epochs.insert(shard, row.epoch);
+        if known.is_some_and(|epoch| epoch != row.epoch && epoch != Epoch::ZERO) {
+            self.reports.remove(&shard);
+            self.moved_at.insert(shard, now);
         }
     }
 
@@ -86,10 +82,8 @@ impl NearWriters {
     pub(super) fn shares(&self, shard: ShardId) -> Option<&WriterShares> {
         self.reports.get(&shard).map(|report| &report.shares)
     }
-}
 
-impl Leader {
-    pub(super) fn on_writers(
+    pub(super) fn on_report(
         &mut self,
         ctx: &StepContext,
         process: ProcessId,
@@ -102,7 +96,7 @@ impl Leader {
         if row.primary != Some(process) || row.epoch != shares.epoch {
             return;
         }
-        let previous = self.near_writers.reports.remove(&shard);
+        let previous = self.reports.remove(&shard);
         let namespace = ctx.tables.namespace(row.namespace);
         if shares.sites.is_empty() || !namespace.is_some_and(|n| n.settings.primary_near_writers) {
             return;
@@ -118,90 +112,86 @@ impl Leader {
         let dominant = dominant.map(|site| (site.clone(), since.map_or(ctx.now, |(_, at)| at)));
         let total: u32 = shares.sites.values().sum();
         match writer_site {
-            Some(site) => drop(
-                self.near_writers
-                    .writer_sites
-                    .insert(shard, (site, ctx.now)),
-            ),
+            Some(site) => drop(self.writer_sites.insert(shard, (site, ctx.now))),
             // The primary has only just begun to count, so the lack of a dominant site means nothing yet. Forgetting
             // the site now would let rebalancing move the primary away from its writers.
             None if total < to_share(ctx.settings.near_writers_share) => {}
-            None => drop(self.near_writers.writer_sites.remove(&shard)),
+            None => drop(self.writer_sites.remove(&shard)),
         };
         let report = ReportedShares {
             at: ctx.now,
             shares,
             dominant,
         };
-        self.near_writers.reports.insert(shard, report);
+        self.reports.insert(shard, report);
     }
 
-    pub(super) fn follow_writers(&mut self, ctx: &mut StepContext) {
+    /// Drops old reports. Returns true if a shard has lost its writer site, and may therefore be rebalanced.
+    pub(super) fn expire(&mut self, ctx: &StepContext) -> bool {
         let interval = ctx.tables.settings().heartbeat_interval;
         let now = ctx.now;
-        let (reports, writer_sites) = (
-            &mut self.near_writers.reports,
-            &mut self.near_writers.writer_sites,
-        );
+        let (reports, writer_sites) = (&mut self.reports, &mut self.writer_sites);
         let heartbeats = 1 + (reports.len() / WRITERS_PER_HEARTBEAT_MAX) as u64;
         let ttl = REPORT_TTL.max(interval.scale(REPORT_TTL_INTERVALS * heartbeats, 1));
         reports.retain(|_, report| now.since(report.at) < ttl);
         let old_len = writer_sites.len();
         let site_ttl = ctx.settings.near_writers_cooldown.max(REPORT_TTL);
         writer_sites.retain(|_, (_, at)| now.since(*at) < site_ttl);
-        if writer_sites.len() < old_len {
-            // Shards that were pinned to a site may now be rebalanced.
-            self.balance.search_again();
-        }
-        let reports = &self.near_writers.reports;
-        let after = ctx.settings.near_writers_after;
+        writer_sites.len() < old_len
+    }
+
+    pub(super) fn follow(&self, ctx: &mut StepContext, shards: &mut Shards) {
+        let (now, after) = (ctx.now, ctx.settings.near_writers_after);
         let is_due = |report: &ReportedShares| {
             let leads = report.dominant.as_ref();
             leads.is_some_and(|(_, since)| now.since(*since) >= after)
         };
-        let due = reports.iter().filter(|(_, report)| is_due(report));
-        let due: Vec<ShardId> = due.map(|(shard, _)| *shard).collect();
-        for shard in due {
-            if self.shards.handing_over().count() >= HAND_OVERS_MAX {
+        for (&shard, _) in self.reports.iter().filter(|(_, report)| is_due(report)) {
+            if shards.handing_over().count() >= HAND_OVERS_MAX {
                 return;
             }
-            if let Some(target) = self.target_near_writers(ctx, shard) {
-                self.start_hand_over(ctx, shard, target);
+            if let Some(target) = self.target_near_writers(ctx, shards, shard) {
+                shards.start_hand_over(ctx, shard, target);
             }
         }
     }
 
     /// Returns the replica to hand over to, or `None` if the primary should not move now.
-    fn target_near_writers(&self, ctx: &StepContext, shard: ShardId) -> Option<ReplicaId> {
+    fn target_near_writers(
+        &self,
+        ctx: &StepContext,
+        shards: &Shards,
+        shard: ShardId,
+    ) -> Option<ReplicaId> {
         let row = ctx.tables.shard(shard)?;
         let primary = row.primary?;
         let settings = &ctx.tables.namespace(row.namespace)?.settings;
-        let (writer_site, _) = self.near_writers.reports.get(&shard)?.dominant.as_ref()?;
+        let (writer_site, _) = self.reports.get(&shard)?.dominant.as_ref()?;
         // A change of primary might restart the transfer to a joining replica.
         let under_way = row.begun.is_some()
             || !row.joining.is_subset(&row.leaving)
-            || self.is_latched(shard)
-            || self.shards.of(shard).hand_over.is_some()
-            || self.is_pending(ctx, shard, row);
+            || shards.is_latched(shard)
+            || shards.of(shard).hand_over.is_some()
+            || shards.is_pending(ctx, shard, row);
         // A drain chooses its own targets, and a hand-over that just failed would fail again.
-        let must_wait = self.is_emptying(ctx.tables, primary.node)
-            || self.shards.of(shard).no_hand_over_before.is_some()
+        let must_wait = ctx.is_emptying(primary.node)
+            || shards.of(shard).no_hand_over_before.is_some()
             || !self.is_cooled_down(ctx, shard);
         let allowed = settings.primary_near_writers && settings.allows_site(writer_site);
         if under_way || must_wait || !allowed {
             return None;
         }
         let follows = |replica: &ReplicaId| {
-            let report = self.nodes.report(shard, *replica);
+            let report = ctx.nodes.report(shard, *replica);
             report.is_some_and(|r| r.followed == row.epoch && r.orphans == 0)
         };
         let local = row.secondaries.iter().copied();
         let local = local.filter(|replica| site(ctx, replica.node) == writer_site);
         local
-            .filter(|replica| self.may_take_over(ctx, shard, *replica) && follows(replica))
+            .filter(|replica| ctx.may_take_over(shard, *replica) && follows(replica))
             .min_by_key(|replica| {
-                let load = self.load(ctx, Role::Primary, row, replica.node);
-                let position = self.nodes.report(shard, *replica).map(|report| report.last);
+                let load = shards.load(ctx, Role::Primary, row, replica.node);
+                let position = ctx.nodes.report(shard, *replica).map(|report| report.last);
                 (load, Reverse(position), replica.node)
             })
     }
@@ -209,8 +199,8 @@ impl Leader {
     /// Returns whether the cooldown since the last change of primary has passed. A leader that saw no change counts
     /// from its election.
     fn is_cooled_down(&self, ctx: &StepContext, shard: ShardId) -> bool {
-        let moved_at = self.near_writers.epochs.get(&shard);
-        let moved_at = moved_at.and_then(|(_, at)| *at).unwrap_or(self.elected_at);
+        let moved_at = self.moved_at.get(&shard).copied();
+        let moved_at = moved_at.unwrap_or(ctx.term.elected_at());
         ctx.now.since(moved_at) >= ctx.settings.near_writers_cooldown
     }
 }

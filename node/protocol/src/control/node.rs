@@ -43,8 +43,8 @@ struct ReportState {
 #[derive(Debug)]
 struct SentHeartbeat {
     at: Instant,
-    /// The shard and edition of each report in the heartbeat.
-    reports: Vec<(ShardId, u64)>,
+    /// The edition of each report in the heartbeat.
+    editions: Vec<(ShardId, u64)>,
     active: Vec<ClientId>,
 }
 
@@ -458,7 +458,7 @@ impl NodeControl {
         };
         let sent = SentHeartbeat {
             at: now,
-            reports: editions,
+            editions,
             active,
         };
         self.outstanding.insert(sequence, sent);
@@ -641,10 +641,19 @@ impl NodeControl {
         self.leases
             .grant(sequence, sent.at, accepted.lease, &accepted.grants);
         self.lease_version += 1;
-        self.remember_reported(now, sent.active, accepted.term != self.term);
+        let is_new_leader = accepted.term != self.term;
+        self.term = accepted.term;
+        if is_new_leader {
+            let reported = std::mem::take(&mut self.reported);
+            self.active.extend(reported.into_iter().flatten());
+        }
+        self.remember_reported(now, sent.active);
         self.urgent |= accepted.claim_list_wanted && !self.list_wanted;
         self.list_wanted = accepted.claim_list_wanted;
-        self.acknowledge(&sent.reports, accepted.term, accepted.full_report_wanted);
+        if is_new_leader || accepted.full_report_wanted {
+            self.queue_all_reports();
+        }
+        self.acknowledge(&sent.editions);
         // Defer deletions until the local tables have caught up; every response repeats them. Deleting earlier would
         // empty a replica that an older row names, and a recovery of the managers may find no newer row.
         let mut deletable = accepted.deletable;
@@ -658,11 +667,7 @@ impl NodeControl {
         }
     }
 
-    fn remember_reported(&mut self, now: Instant, active: Vec<ClientId>, new_leader: bool) {
-        if new_leader {
-            self.active
-                .extend(std::mem::take(&mut self.reported).into_iter().flatten());
-        }
+    fn remember_reported(&mut self, now: Instant, active: Vec<ClientId>) {
         if now.since(self.reported_since) >= REPORTED_TTL {
             self.reported_since = now;
             self.reported.swap(0, 1);
@@ -672,17 +677,16 @@ impl NodeControl {
         self.reported[0].extend(active.into_iter().take(free));
     }
 
-    /// Marks the reports in `editions` as acknowledged. If the leader is new or requested a full report, all other
-    /// reports are queued again.
-    fn acknowledge(&mut self, editions: &[(ShardId, u64)], term: u64, all_wanted: bool) {
-        if term != self.term || all_wanted {
-            self.term = term;
-            self.unacknowledged = self.reports.keys().copied().collect();
-            for reported in self.reports.values_mut() {
-                reported.acknowledged = false;
-                reported.position_only = false;
-            }
+    fn queue_all_reports(&mut self) {
+        self.unacknowledged = self.reports.keys().copied().collect();
+        for reported in self.reports.values_mut() {
+            reported.acknowledged = false;
+            reported.position_only = false;
         }
+    }
+
+    /// Marks the reports in `editions` as acknowledged.
+    fn acknowledge(&mut self, editions: &[(ShardId, u64)]) {
         for (shard, edition) in editions {
             let Some(reported) = self.reports.get_mut(shard) else {
                 continue;

@@ -9,8 +9,12 @@ use crate::time::{ClusterTime, Instant};
 pub struct NodeClock {
     /// The bounds, and the term of the leader that sent them.
     bounds: Option<(TimeBounds, u64)>,
-    /// The term and the stamp of the last response, and the local time of its arrival.
-    stamp: (u64, Instant, Instant),
+    /// The stamp of the last response.
+    stamp: Instant,
+    /// The term of that response.
+    stamp_term: u64,
+    /// The local time at which that response arrived.
+    stamped_at: Instant,
 }
 
 impl NodeClock {
@@ -21,7 +25,7 @@ impl NodeClock {
         sent: Instant,
         now: Instant,
     ) {
-        self.stamp = (response.term, response.stamp, now);
+        (self.stamp, self.stamp_term, self.stamped_at) = (response.stamp, response.term, now);
         if response.clock_ms == 0 {
             return;
         }
@@ -45,13 +49,13 @@ impl NodeClock {
     }
 
     pub(super) fn report(&self, now: Instant) -> Option<TimeReport> {
-        let ((bounds, source_term), (stamp_term, stamp, received)) = (self.bounds?, self.stamp);
-        let elapsed = now.since(received);
+        let (bounds, source_term) = self.bounds?;
+        let elapsed = now.since(self.stamped_at);
         Some(TimeReport {
             time: bounds.at(now),
             source_term,
-            stamp: stamp + elapsed - drift(elapsed),
-            stamp_term,
+            stamp: self.stamp + elapsed - drift(elapsed),
+            stamp_term: self.stamp_term,
         })
     }
 }

@@ -3,11 +3,11 @@
 //! A node's official state is its row in the tables. This file holds the evidence from which the leader proposes
 //! changes to that row.
 
-use super::agents::RecentExits;
-use super::message::{Condition, HeartbeatRequest, ReplicaReport};
+use super::message::{Condition, HeartbeatRequest, LinkReport, ReplicaReport};
 use super::process_status::ProcessStatus;
+use super::step_context::Step;
 use crate::detector::{Detector, Liveness};
-use crate::tables::{ClusterSettings, NodeRow, NodeState};
+use crate::tables::{ClusterSettings, Command, NodeRow, NodeState, Tables};
 use crate::time::{Duration, Instant};
 use std::collections::BTreeMap;
 use understudy_proto::ids::{NodeId, ProcessId, ReplicaId, Revision, ShardId};
@@ -24,12 +24,19 @@ struct Node {
     status: Option<ProcessStatus>,
     /// The time since which this leader has known the node to be down.
     down_since: Option<Instant>,
-    /// Set if the node's processes recently exited, fell silent or lost their store.
-    recent_exits: Option<RecentExits>,
+    responses: Option<Responses>,
     /// The row revision and the time of the last proposed state change.
     proposed: Option<(Revision, Instant)>,
     /// The time of the last lease-granting response to each of the node's processes.
     granted_at: BTreeMap<ProcessId, Instant>,
+}
+
+/// The first and the last response of a node's process to this leader's seal requests.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Responses {
+    process: ProcessId,
+    pub(super) first: Instant,
+    pub(super) last: Instant,
 }
 
 /// The changes that a heartbeat reveals.
@@ -85,6 +92,26 @@ impl Nodes {
         change
     }
 
+    /// Stores a report. Returns whether its shard needs planning.
+    pub(super) fn on_report(&mut self, node: NodeId, report: ReplicaReport) -> bool {
+        self.status_mut(node).is_some_and(|it| it.on_report(report))
+    }
+
+    pub(super) fn on_seal_response(&mut self, process: ProcessId, now: Instant) {
+        let first = self.responses_of(process).map_or(now, |it| it.first);
+        let node = self.by_id.entry(process.node).or_default();
+        node.responses = Some(Responses {
+            process,
+            first,
+            last: now,
+        });
+    }
+
+    pub(super) fn responses_of(&self, process: ProcessId) -> Option<Responses> {
+        let responses = self.by_id.get(&process.node)?.responses;
+        responses.filter(|responses| responses.process == process)
+    }
+
     /// Records a period in which the leader accepted no heartbeats.
     pub(super) fn on_leader_unavailable(&mut self, from: Instant, until: Instant) {
         self.detector.exclude(from, until);
@@ -94,7 +121,14 @@ impl Nodes {
         self.by_id.get(&node)?.status.as_ref()
     }
 
-    pub(super) fn status_mut(&mut self, node: NodeId) -> Option<&mut ProcessStatus> {
+    /// Returns the node's last report, unless the node is down or has restarted since.
+    pub(super) fn running_status(&self, node: &NodeRow) -> Option<&ProcessStatus> {
+        let runs = !matches!(node.state, NodeState::Down | NodeState::Removed);
+        self.status(node.id)
+            .filter(|it| runs && it.process() == node.process())
+    }
+
+    fn status_mut(&mut self, node: NodeId) -> Option<&mut ProcessStatus> {
         self.by_id.get_mut(&node)?.status.as_mut()
     }
 
@@ -102,17 +136,41 @@ impl Nodes {
         self.by_id.values().filter_map(|node| node.status.as_ref())
     }
 
-    pub(super) fn statuses_mut(&mut self) -> impl Iterator<Item = &mut ProcessStatus> {
-        self.by_id
-            .values_mut()
-            .filter_map(|node| node.status.as_mut())
-    }
-
     /// Returns the replica's latest report.
     pub(super) fn report(&self, shard: ShardId, replica: ReplicaId) -> Option<&ReplicaReport> {
         let status = self.status(replica.node)?;
         let status = Some(status).filter(|status| status.process().copy() == replica);
         status?.report(shard)
+    }
+
+    /// Returns the latest reports of all replicas of the shard.
+    pub(super) fn reports_of(
+        &self,
+        shard: ShardId,
+    ) -> impl Iterator<Item = (ReplicaId, &ReplicaReport)> {
+        self.statuses()
+            .filter_map(move |it| Some((it.process().copy(), it.report(shard)?)))
+    }
+
+    /// Returns the shards of which the node has reported a replica.
+    pub(super) fn reported_shards(&self, node: NodeId) -> impl Iterator<Item = ShardId> {
+        let reports = self
+            .status(node)
+            .into_iter()
+            .flat_map(ProcessStatus::reports);
+        reports.map(|report| report.shard)
+    }
+
+    /// Returns the node's latest link report, unless it is more than two leases old.
+    pub(super) fn link_report(
+        &self,
+        node: NodeId,
+        now: Instant,
+        tables: &Tables,
+    ) -> Option<&LinkReport> {
+        let (report, at) = self.status(node)?.links()?;
+        let max_age = tables.settings().lease().scale(2, 1);
+        (now.since(at) <= max_age).then_some(report)
     }
 
     /// Returns the number of orphan records that each node has reported.
@@ -146,23 +204,51 @@ impl Nodes {
         nodes.map(|(id, _)| *id)
     }
 
-    pub(super) fn recent_exits(&self, node: NodeId) -> Option<&RecentExits> {
-        self.by_id.get(&node)?.recent_exits.as_ref()
-    }
-
-    pub(super) fn recent_exits_mut(&mut self, node: NodeId) -> &mut Option<RecentExits> {
-        &mut self.by_id.entry(node).or_default().recent_exits
-    }
-
-    /// Returns true and records the proposal, unless a state was proposed for this revision of the row within `retry`.
-    pub(super) fn try_propose(&mut self, row: &NodeRow, now: Instant, retry: Duration) -> bool {
-        let proposed = &mut self.by_id.entry(row.id).or_default().proposed;
-        let is_recent = proposed
-            .is_some_and(|(revision, at)| revision == row.revision && now.since(at) < retry);
-        if !is_recent {
-            *proposed = Some((row.revision, now));
+    pub(super) fn update_states(&mut self, step: &mut Step) {
+        for node in step.tables.nodes() {
+            let liveness = self.liveness(node.id, step.now, step.tables.settings());
+            let target = match (liveness, node.state) {
+                (_, NodeState::Removed) => continue,
+                (_, NodeState::Down) if node.ended >= node.incarnation => continue,
+                (Liveness::Down, _) => NodeState::Down,
+                (Liveness::Suspect, NodeState::Up | NodeState::Draining) => NodeState::Suspect,
+                (Liveness::Alive, _) if self.status(node.id).is_some() => node.alive_state(),
+                _ => continue,
+            };
+            if target != node.state {
+                self.propose_state(step, node, target);
+            }
         }
-        !is_recent
+    }
+
+    /// Proposes the state, unless one was recently proposed for this revision of the row.
+    pub(super) fn propose_state(&mut self, step: &mut Step, row: &NodeRow, state: NodeState) {
+        let (node, revision, retry) = (row.id, row.revision, step.settings.proposal_retry);
+        let proposed = &mut self.by_id.entry(node).or_default().proposed;
+        if proposed.is_none_or(|(based_on, at)| based_on != revision || step.now.since(at) >= retry)
+        {
+            *proposed = Some((revision, step.now));
+            step.out.propose(Command::SetNodeState {
+                node,
+                revision,
+                state,
+            });
+        }
+    }
+
+    /// Lets the nodes of `replicas`, and no others, delete their replica of the shard, by the tables at `revision`.
+    pub(super) fn release(&mut self, shard: ShardId, replicas: &[ReplicaId], revision: Revision) {
+        for status in self.by_id.values_mut().filter_map(|it| it.status.as_mut()) {
+            let is_released = replicas.contains(&status.process().copy());
+            status.set_deletable(shard, is_released.then_some(revision));
+        }
+    }
+
+    /// Withdraws the node's permission to delete its replica of the shard.
+    pub(super) fn retain(&mut self, shard: ShardId, node: NodeId) {
+        if let Some(status) = self.status_mut(node) {
+            status.set_deletable(shard, None);
+        }
     }
 
     /// Records a lease-granting response to the process.

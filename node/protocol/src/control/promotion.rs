@@ -9,33 +9,33 @@
 //! hand-over, a node without broken links, a node that is not being drained, the preferred site, and the node with the
 //! fewest primaries for its capacity.
 
-use super::failover::{Failover, PromiseResponse};
-use super::leader::Leader;
+use super::failover::{Failover, Needs, PromiseResponse};
+use super::isolation::lacks_best_successor;
 use super::load::Role;
 use super::message::{Awaited, Claim, FailoverProgress, Seal, SealOutcome, SealResponse};
 use super::mode_change::is_mode_change;
+use super::shards::Shards;
 use super::step_context::StepContext;
-use crate::detector::Liveness;
 use crate::features::Feature;
-use crate::tables::{NodeState, RowOp, ShardRow};
+use crate::tables::{RowOp, ShardRow};
 use crate::time::{Duration, Instant};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::{LogPosition, ProcessId, ReplicaId, ShardId};
 
-impl Leader {
+impl Shards {
     /// Takes the failover's next possible step: record its start, request seals, or promote.
     pub(super) fn drive_failover(&mut self, ctx: &mut StepContext, shard: ShardId) {
         let Some(assignment) = ctx.tables.shard(shard) else {
             return;
         };
-        let Some(failover) = &self.shards.of(shard).failover else {
+        let Some(failover) = &self.of(shard).failover else {
             return;
         };
         if ctx.is_choice_gone(assignment) && is_recorded(failover, assignment) {
             // Raising the epoch cancels the operator's choice.
             let next = failover.epoch().next();
-            self.shards.change_failover(shard, |failover| {
+            self.change_failover(shard, |failover| {
                 failover.raise(next);
             });
             self.drive_failover(ctx, shard);
@@ -47,19 +47,18 @@ impl Leader {
             self.propose_change(ctx, shard, assignment, op);
             return;
         }
-        let over = self.primary_has_stopped(ctx, failover, assignment);
-        self.shards.change_failover(shard, |failover| {
+        let over = primary_has_stopped(ctx, failover, assignment);
+        self.change_failover(shard, |failover| {
             request_seals(ctx, failover, shard, assignment, over);
         });
-        if !self.growths.is_switching(assignment.namespace)
-            && let Some(promotion) = self.promotion(ctx, shard, assignment)
+        if !self.withholds_promotions(assignment.namespace)
+            && let Some(promotion) = Promotion::of(ctx, self, shard).and_then(|it| it.decide())
         {
             self.propose_change(ctx, shard, assignment, promotion);
         }
     }
 
     pub(super) fn on_seal_response(&mut self, ctx: &mut StepContext, response: SealResponse) {
-        self.health.probes.on_response(response.from, ctx.now);
         for (seal, outcome) in response.seals {
             self.on_seal(ctx, response.from, seal, outcome);
         }
@@ -72,7 +71,7 @@ impl Leader {
         seal: Claim,
         outcome: SealOutcome,
     ) {
-        let Some(failover) = &self.shards.of(seal.shard).failover else {
+        let Some(failover) = &self.of(seal.shard).failover else {
             return;
         };
         let Some(assignment) = ctx.tables.shard(seal.shard) else {
@@ -97,106 +96,47 @@ impl Leader {
             }
         };
         if let Some(response) = response {
-            self.shards.change_failover(seal.shard, |failover| {
+            self.change_failover(seal.shard, |failover| {
                 failover.on_response(seal.epoch, from, response, ctx.now);
             });
         }
         self.drive_failover(ctx, seal.shard);
     }
+}
 
-    /// Returns the progress of the shard's failover, or `None` if none is in progress.
-    pub(super) fn progress(&self, ctx: &StepContext, shard: ShardId) -> Option<FailoverProgress> {
-        let failover = self.shards.of(shard).failover.as_ref()?;
-        let assignment = ctx.tables.shard(shard)?;
-        Some(FailoverProgress {
-            epoch: failover.epoch(),
-            waits_for: self.blockers(ctx, failover, assignment),
+/// The decision which replica to promote, and when.
+pub(super) struct Promotion<'a> {
+    ctx: &'a StepContext<'a>,
+    shards: &'a Shards,
+    shard: ShardId,
+    assignment: &'a ShardRow,
+    failover: &'a Failover,
+}
+
+impl<'a> Promotion<'a> {
+    /// Returns `None` unless the shard has a failover in progress.
+    pub(super) fn of(ctx: &'a StepContext, shards: &'a Shards, shard: ShardId) -> Option<Self> {
+        Some(Promotion {
+            ctx,
+            shards,
+            shard,
+            assignment: ctx.tables.shard(shard)?,
+            failover: shards.of(shard).failover.as_ref()?,
         })
     }
 
-    /// Returns all conditions that still block a promotion.
-    fn blockers(
-        &self,
-        ctx: &StepContext,
-        failover: &Failover,
-        assignment: &ShardRow,
-    ) -> Vec<Awaited> {
-        let mut waits_for = Vec::new();
-        if !is_recorded(failover, assignment) {
-            waits_for.push(Awaited::TheTables);
+    pub(super) fn progress(&self) -> FailoverProgress {
+        FailoverProgress {
+            epoch: self.failover.epoch(),
+            waits_for: self.blockers(),
         }
-        let candidate = |c: &ReplicaId| !failover.is_excluded(*c, ctx.now);
-        let mut candidates = assignment.promotable().filter(candidate);
-        if !candidates.any(|c| failover.sealed(c).is_some()) {
-            waits_for.push(match assignment.forcing() {
-                Some(forced) => Awaited::Seal(forced.copy),
-                None => Awaited::OneOfTheCandidates(assignment.promotable().collect()),
-            });
-        }
-        if let Some(forced) = assignment.forcing()
-            && let Some(have) = failover.sealed(forced.copy)
-            && have < forced.least
-        {
-            let shown = forced.least;
-            waits_for.push(Awaited::AsMuchAsShown { have, shown });
-        }
-        let has_stopped = self.primary_has_stopped(ctx, failover, assignment);
-        if !has_stopped {
-            waits_for.extend(self.open_leases(ctx, failover, assignment));
-        }
-        waits_for
-    }
-
-    /// Returns whether the old primary has certainly stopped acting: it has promised or exited, its store has failed,
-    /// or the operator declared it stopped.
-    fn primary_has_stopped(
-        &self,
-        ctx: &StepContext,
-        failover: &Failover,
-        assignment: &ShardRow,
-    ) -> bool {
-        let primary = failover.primary();
-        failover.promised(primary.copy())
-            || ctx.tables.has_ended(primary)
-            || assignment.primary_is_stopped()
-            || self.nodes.store_failed_since(primary).is_some()
-    }
-
-    /// Returns the leases that the old primary may still have, from its witnesses and from the managers.
-    fn open_leases(
-        &self,
-        ctx: &StepContext,
-        failover: &Failover,
-        assignment: &ShardRow,
-    ) -> Vec<Awaited> {
-        let mut leases = Vec::new();
-        // The witness lease needs responses from all witnesses, so one promise ends it. Without witnesses there is no
-        // such lease.
-        let witnesses = &assignment.witnesses;
-        if !witnesses.is_empty() && !witnesses.iter().any(|replica| failover.promised(*replica)) {
-            let awaited = witnesses.iter().copied().collect();
-            leases.push(Awaited::OneOfTheWitnesses(awaited));
-        }
-        let left = self.managers_lease_ends(ctx, failover).since(ctx.now);
-        if left > Duration::ZERO {
-            leases.push(Awaited::LeaseOfTheManagers { left });
-        }
-        leases
-    }
-
-    /// Returns the time by which every lease from this leader or an earlier one has expired.
-    fn managers_lease_ends(&self, ctx: &StepContext, failover: &Failover) -> Instant {
-        let longest = ctx.tables.settings().lease_longest;
-        let predecessors = self.elected_at + self.election_timeout(ctx) + longest;
-        let own = failover.last_grant_at().map(|at| at + longest);
-        own.map_or(predecessors, |own| own.max(predecessors))
     }
 
     /// Returns the promotion to propose, once no condition blocks it.
-    fn promotion(&self, ctx: &StepContext, shard: ShardId, assignment: &ShardRow) -> Option<RowOp> {
-        let failover = self.shards.of(shard).failover.as_ref()?;
-        let is_blocked = !self.blockers(ctx, failover, assignment).is_empty();
-        if is_blocked || self.waits_for_slower(ctx, shard, failover, assignment) {
+    fn decide(&self) -> Option<RowOp> {
+        let (ctx, failover, assignment) = (self.ctx, self.failover, self.assignment);
+        let is_blocked = !self.blockers().is_empty();
+        if is_blocked || self.waits_for_slower() {
             return None;
         }
         // A replica that died after it was sealed counts as not sealed, so an open cut lists its store as possibly
@@ -204,16 +144,16 @@ impl Leader {
         let alive = assignment.promotable();
         let alive = alive.filter(|replica| !failover.is_excluded(*replica, ctx.now));
         let alive = alive.filter_map(|replica| Some((replica, failover.sealed(replica)?)));
-        let alive = alive.filter(|(replica, _)| self.is_reachable(ctx, *replica));
+        let alive = alive.filter(|(replica, _)| ctx.is_reachable(*replica));
         let mut alive: BTreeMap<ReplicaId, LogPosition> = alive.collect();
         // In an in_sync shard, records that a damaged replica has beyond an undamaged one were never acknowledged. The
         // damaged one counts as not sealed.
-        let sound = alive.iter().filter(|(c, _)| self.is_sound(shard, **c));
+        let sound = alive.iter().filter(|(c, _)| ctx.is_sound(self.shard, **c));
         let sound = sound.map(|(_, last)| *last).max();
         if let Some(sound) = sound.filter(|_| assignment.is_in_sync()) {
             alive.retain(|_, last| *last <= sound);
         }
-        let (replica, last) = self.best(ctx, shard, failover, assignment, &alive)?;
+        let (replica, last) = self.best(&alive)?;
         let promoted = ctx.tables.process_of(replica)?;
         let changes_mode = replica == failover.primary().copy()
             && is_mode_change(ctx.tables, failover, assignment);
@@ -228,7 +168,7 @@ impl Leader {
             let complete = assignment
                 .complete_replicas()
                 .filter(|c| failover.promised_complete(*c));
-            sealed.extend(complete.filter(|replica| self.is_reachable(ctx, *replica)));
+            sealed.extend(complete.filter(|replica| ctx.is_reachable(*replica)));
         }
         Some(RowOp::Promote {
             epoch: failover.epoch(),
@@ -239,18 +179,72 @@ impl Leader {
         })
     }
 
+    /// Returns all conditions that still block a promotion.
+    fn blockers(&self) -> Vec<Awaited> {
+        let (failover, assignment) = (self.failover, self.assignment);
+        let mut waits_for = Vec::new();
+        if !is_recorded(failover, assignment) {
+            waits_for.push(Awaited::TheTables);
+        }
+        let candidate = |c: &ReplicaId| !failover.is_excluded(*c, self.ctx.now);
+        let mut candidates = assignment.promotable().filter(candidate);
+        if !candidates.any(|c| failover.sealed(c).is_some()) {
+            waits_for.push(match assignment.forcing() {
+                Some(forced) => Awaited::Seal(forced.copy),
+                None => Awaited::OneOfTheCandidates(assignment.promotable().collect()),
+            });
+        }
+        if let Some(forced) = assignment.forcing()
+            && let Some(have) = failover.sealed(forced.copy)
+            && have < forced.least
+        {
+            let shown = forced.least;
+            waits_for.push(Awaited::AsMuchAsShown { have, shown });
+        }
+        let has_stopped = primary_has_stopped(self.ctx, failover, assignment);
+        if !has_stopped {
+            waits_for.extend(self.open_leases());
+        }
+        waits_for
+    }
+
+    /// Returns the leases that the old primary may still have, from its witnesses and from the managers.
+    fn open_leases(&self) -> Vec<Awaited> {
+        let mut leases = Vec::new();
+        // The witness lease needs responses from all witnesses, so one promise ends it. Without witnesses there is no
+        // such lease.
+        let witnesses = &self.assignment.witnesses;
+        if !witnesses.is_empty()
+            && !witnesses
+                .iter()
+                .any(|replica| self.failover.promised(*replica))
+        {
+            let awaited = witnesses.iter().copied().collect();
+            leases.push(Awaited::OneOfTheWitnesses(awaited));
+        }
+        let left = self.managers_lease_ends().since(self.ctx.now);
+        if left > Duration::ZERO {
+            leases.push(Awaited::LeaseOfTheManagers { left });
+        }
+        leases
+    }
+
+    /// Returns the time by which every lease from this leader or an earlier one has expired.
+    fn managers_lease_ends(&self) -> Instant {
+        let ctx = self.ctx;
+        let longest = ctx.tables.settings().lease_longest;
+        let predecessors = ctx.term.earlier_grants_end(ctx.tables) + longest;
+        let own = self.failover.last_grant_at().map(|at| at + longest);
+        own.map_or(predecessors, |own| own.max(predecessors))
+    }
+
     /// Returns whether to keep waiting for an unsealed candidate, which may have a longer log than the sealed ones.
-    fn waits_for_slower(
-        &self,
-        ctx: &StepContext,
-        shard: ShardId,
-        failover: &Failover,
-        assignment: &ShardRow,
-    ) -> bool {
+    fn waits_for_slower(&self) -> bool {
+        let (ctx, failover, assignment) = (self.ctx, self.failover, self.assignment);
         let slower = assignment.promotable();
-        let slower = slower.filter(|c| failover.is_sealable(*c) && self.is_reachable(ctx, *c));
+        let slower = slower.filter(|c| failover.is_sealable(*c) && ctx.is_reachable(*c));
         let slower: Vec<ReplicaId> = slower.collect();
-        if self.lacks_best_successor(ctx, shard, failover, assignment, &slower) {
+        if lacks_best_successor(ctx, self.shard, failover, assignment, &slower) {
             return true;
         }
         let wait = ctx.tables.settings().slower_candidates_wait;
@@ -265,46 +259,21 @@ impl Leader {
         !slower.is_empty() && waited < Some(wait)
     }
 
-    /// Returns whether the replica is worth waiting for or promoting.
-    pub(super) fn is_reachable(&self, ctx: &StepContext, replica: ReplicaId) -> bool {
-        let Some(process) = ctx.tables.process_of(replica) else {
-            return false;
-        };
-        let state = ctx.tables.node(replica.node).map(|n| n.state);
-        !matches!(state, None | Some(NodeState::Down | NodeState::Removed))
-            && !ctx.tables.has_ended(process)
-            && self.nodes.store_failed_since(process).is_none()
-            && !ctx.tables.is_lost(replica)
-            && self.liveness(ctx, replica.node) != Liveness::Down
-    }
-
-    /// Returns whether the replica has reported no damage.
-    pub(super) fn is_sound(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        let report = self.nodes.report(shard, replica);
-        report.is_none_or(|report| !report.damaged)
-    }
-
     /// Returns the sealed replica with the highest log position. Ties are broken as the module comment describes, and
     /// finally by the order of succession.
-    fn best(
-        &self,
-        ctx: &StepContext,
-        shard: ShardId,
-        failover: &Failover,
-        assignment: &ShardRow,
-        sealed: &BTreeMap<ReplicaId, LogPosition>,
-    ) -> Option<(ReplicaId, LogPosition)> {
+    fn best(&self, sealed: &BTreeMap<ReplicaId, LogPosition>) -> Option<(ReplicaId, LogPosition)> {
+        let (ctx, assignment) = (self.ctx, self.assignment);
         let namespace = ctx.tables.namespace(assignment.namespace)?;
         let rank = |copy: ReplicaId| {
             let node = ctx.tables.node(copy.node);
             let site = node.map_or("", |n| n.site.as_str());
             (
-                self.is_sound(shard, copy),
-                failover.preferred() == Some(copy),
-                !self.health.outages.is_suspect(copy.node),
-                !self.is_emptying(ctx.tables, copy.node),
+                ctx.is_sound(self.shard, copy),
+                self.failover.preferred() == Some(copy),
+                !ctx.outages.is_suspect(copy.node),
+                !ctx.is_emptying(copy.node),
                 Reverse(namespace.settings.site_rank(site)),
-                Reverse(self.load(ctx, Role::Primary, assignment, copy.node)),
+                Reverse(self.shards.load(ctx, Role::Primary, assignment, copy.node)),
                 Reverse(assignment.promotable().position(|c| c == copy)),
             )
         };
@@ -345,15 +314,12 @@ fn request_seals(
         let Some(process) = process.filter(|process| !ctx.tables.has_ended(*process)) else {
             continue;
         };
-        let candidate = may_be_promoted(assignment, replica);
-        if failover.try_request(
-            replica,
-            candidate,
-            over,
-            ctx.now,
-            ctx.settings.request_retry,
-        ) {
-            ctx.seal(process, Seal { shard, epoch, over });
+        let needs = match may_be_promoted(assignment, replica) {
+            true => Needs::Seal,
+            false => Needs::Promise,
+        };
+        if failover.try_request(replica, needs, over, ctx.now, ctx.settings.request_retry) {
+            ctx.out.seal(process, Seal { shard, epoch, over });
         }
     }
 }
@@ -383,4 +349,14 @@ fn may_be_promoted(assignment: &ShardRow, replica: ReplicaId) -> bool {
 fn is_recorded(failover: &Failover, assignment: &ShardRow) -> bool {
     let recorded = assignment.begun;
     recorded.is_some_and(|begun| begun.epoch >= failover.epoch())
+}
+
+/// Returns whether the old primary has certainly stopped acting: it has promised or exited, its store has failed,
+/// or the operator declared it stopped.
+fn primary_has_stopped(ctx: &StepContext, failover: &Failover, assignment: &ShardRow) -> bool {
+    let primary = failover.primary();
+    failover.promised(primary.copy())
+        || ctx.tables.has_ended(primary)
+        || assignment.primary_is_stopped()
+        || ctx.nodes.store_failed_since(primary).is_some()
 }

@@ -12,9 +12,10 @@
 //! failure of all pods is an outage. So once a process has passed, only its own faults fail its probe. [`SafetyScope`] has the
 //! rules.
 
-use super::leader::Leader;
+use super::health::Health;
 use super::message::Condition;
 use super::node::POSITION_EVERY;
+use super::shards::Shards;
 use super::step_context::StepContext;
 use crate::tables::sites::SiteHosts;
 use crate::tables::{Namespace, NodeRow, NodeState, ShardRow, Tables};
@@ -63,17 +64,29 @@ pub(super) struct Checkpoints(VecDeque<(Instant, Positions)>);
 
 type Positions = BTreeMap<ShardId, LogPosition>;
 
-impl Leader {
+impl Checkpoints {
     /// Returns the obstacles as sentences for the operator. An empty list means that the check has passed.
     pub(super) fn safety_obstacles(
         &mut self,
         ctx: &StepContext,
+        shards: &Shards,
+        health: &Health,
         query: SafetyQuery,
     ) -> Vec<String> {
         if !matches!(query.scope, SafetyScope::Established(_)) {
-            self.take_checkpoint(ctx);
+            self.take_checkpoint(ctx, shards);
         }
-        let check = Check::new(self, ctx, query.waited);
+        let with_orphans = ctx.nodes.statuses();
+        let with_orphans = with_orphans.filter(|it| it.reports().any(|report| report.orphans > 0));
+        let check = Check {
+            ctx,
+            shards,
+            health,
+            checkpoints: self,
+            waited: query.waited,
+            serving: serving(ctx),
+            with_orphans: with_orphans.map(|it| it.process().copy()).collect(),
+        };
         match query.scope {
             SafetyScope::Cluster => check.cluster(),
             SafetyScope::Returning(process)
@@ -90,26 +103,44 @@ impl Leader {
         }
     }
 
-    fn take_checkpoint(&mut self, ctx: &StepContext) {
-        let newest = self.checkpoints.0.back();
+    fn take_checkpoint(&mut self, ctx: &StepContext, shards: &Shards) {
+        let newest = self.0.back();
         if newest.is_some_and(|(at, _)| ctx.now.since(*at) < report_period(ctx.tables)) {
             return;
         }
         let rows = ctx.tables.shards().iter();
-        let heads =
-            rows.filter_map(|(shard, row)| Some((*shard, self.primary_position(*shard, row)?)));
+        let heads = rows
+            .filter_map(|(shard, row)| Some((*shard, primary_position(ctx, shards, *shard, row)?)));
         let heads = heads.collect();
-        if self.checkpoints.0.len() == CHECKPOINTS_MAX {
-            self.checkpoints.0.pop_front();
+        if self.0.len() == CHECKPOINTS_MAX {
+            self.0.pop_front();
         }
-        self.checkpoints.0.push_back((ctx.now, heads));
+        self.0.push_back((ctx.now, heads));
     }
+}
 
-    /// Returns the end of the primary's log, if the primary has begun its epoch and is not being replaced.
-    fn primary_position(&self, shard: ShardId, row: &ShardRow) -> Option<LogPosition> {
-        let last = self.nodes.report(shard, row.primary?.copy())?.last;
-        (last.epoch == row.epoch && row.begun.is_none() && !self.is_latched(shard)).then_some(last)
-    }
+/// Returns the end of the primary's log, if the primary has begun its epoch and is not being replaced.
+fn primary_position(
+    ctx: &StepContext,
+    shards: &Shards,
+    shard: ShardId,
+    row: &ShardRow,
+) -> Option<LogPosition> {
+    let last = ctx.nodes.report(shard, row.primary?.copy())?.last;
+    (last.epoch == row.epoch && row.begun.is_none() && !shards.is_latched(shard)).then_some(last)
+}
+
+fn serving(ctx: &StepContext) -> BTreeSet<ProcessId> {
+    let serves = |node: &&NodeRow| {
+        let status = ctx.nodes.status(node.id);
+        status.is_some_and(|it| {
+            it.process() == node.process() && it.condition() == Condition::Serving
+        }) && node.state == node.alive_state()
+            && ctx.is_running(node.copy())
+            && !ctx.tables.is_lost(node.copy())
+    };
+    let serving = ctx.tables.nodes().filter(serves);
+    serving.map(NodeRow::process).collect()
 }
 
 /// Returns the time within which a node reports a new log position.
@@ -122,8 +153,10 @@ fn report_period(tables: &Tables) -> Duration {
 
 /// One evaluation of a query.
 struct Check<'a> {
-    leader: &'a Leader,
     ctx: &'a StepContext<'a>,
+    shards: &'a Shards,
+    health: &'a Health,
+    checkpoints: &'a Checkpoints,
     waited: Duration,
     /// The processes that send heartbeats and can store replicas.
     serving: BTreeSet<ProcessId>,
@@ -131,37 +164,11 @@ struct Check<'a> {
     with_orphans: Vec<ReplicaId>,
 }
 
-impl<'a> Check<'a> {
-    fn new(leader: &'a Leader, ctx: &'a StepContext<'a>, waited: Duration) -> Check<'a> {
-        let serves = |node: &&NodeRow| {
-            let status = leader.nodes.status(node.id);
-            status.is_some_and(|it| {
-                it.process() == node.process() && it.condition() == Condition::Serving
-            }) && node.state == node.alive_state()
-                && leader.is_running(ctx, node.copy())
-                && !ctx.tables.is_lost(node.copy())
-        };
-        let serving = ctx
-            .tables
-            .nodes()
-            .filter(serves)
-            .map(NodeRow::process)
-            .collect();
-        let statuses = leader.nodes.statuses();
-        let with_orphans = statuses.filter(|it| it.reports().any(|report| report.orphans > 0));
-        Check {
-            leader,
-            ctx,
-            waited,
-            serving,
-            with_orphans: with_orphans.map(|it| it.process().copy()).collect(),
-        }
-    }
-
+impl Check<'_> {
     fn cluster(&self) -> Vec<String> {
         // A process that was killed just before the wait still counts as up, so a later heartbeat is required.
         let is_confirmed = |node: &NodeRow| {
-            let status = self.leader.nodes.status(node.id);
+            let status = self.ctx.nodes.status(node.id);
             self.is_serving(node.process())
                 && status.is_some_and(|it| self.ctx.now.since(it.heard_at()) < self.waited)
         };
@@ -189,7 +196,7 @@ impl<'a> Check<'a> {
     fn returning(&self, own: NodeId) -> Vec<String> {
         // A node that this leader has not heard yet is expected to serve, until the tables say that it is down.
         let is_expected = |node: &&NodeRow| {
-            let status = self.leader.nodes.status(node.id);
+            let status = self.ctx.nodes.status(node.id);
             !matches!(node.state, NodeState::Down | NodeState::Removed)
                 && status.is_none_or(|it| it.condition() == Condition::Serving)
                 && !self.ctx.tables.is_lost(node.copy())
@@ -213,7 +220,7 @@ impl<'a> Check<'a> {
 
     fn own_faults(&self, own: ReplicaId, query: SafetyQuery) -> Vec<String> {
         let was_away = matches!(query.scope, SafetyScope::Resuming(_));
-        let degraded = self.leader.degradations(self.ctx).into_iter();
+        let degraded = self.health.degradations(self.ctx).into_iter();
         let degraded: BTreeSet<_> = degraded.flat_map(|it| it.copies).collect();
         self.each_shard(|shard, row, namespace| {
             let head = self.head(shard, row);
@@ -232,12 +239,7 @@ impl<'a> Check<'a> {
                 row.copies().count() > replicas && row.candidates().count() >= replicas.min(2);
             let is_dropped =
                 row.is_in_sync() && row.is_secondary(own) && !row.in_sync.contains(&own);
-            let fault = if self
-                .leader
-                .nodes
-                .report(shard, own)
-                .is_some_and(|it| it.damaged)
-            {
+            let fault = if !self.ctx.is_sound(shard, own) {
                 "is damaged"
             } else if degraded.contains(&(shard, own.node)) {
                 "is degraded"
@@ -324,7 +326,7 @@ impl<'a> Check<'a> {
     fn may_hold_orphans(&self, shard: ShardId, row: &ShardRow, replica: ReplicaId) -> bool {
         row.is_in_open_cut(replica)
             || self
-                .leader
+                .ctx
                 .nodes
                 .report(shard, replica)
                 .is_some_and(|it| it.orphans > 0)
@@ -333,7 +335,7 @@ impl<'a> Check<'a> {
     /// Returns the end of the primary's log, if the shard has a working primary.
     fn head(&self, shard: ShardId, row: &ShardRow) -> Option<LogPosition> {
         row.primary.filter(|primary| self.is_serving(*primary))?;
-        self.leader.primary_position(shard, row)
+        primary_position(self.ctx, self.shards, shard, row)
     }
 
     /// Returns the position that a `lazy` replica must have reached. Returns `None` while the primary may not have
@@ -341,7 +343,7 @@ impl<'a> Check<'a> {
     fn target(&self, shard: ShardId, head: LogPosition) -> Option<LogPosition> {
         let period = report_period(self.ctx.tables);
         let age_max = CHECK_GAP_MAX + period.scale(CHECKPOINTS_MAX as u64, 1);
-        let checkpoints = self.leader.checkpoints.0.iter();
+        let checkpoints = self.checkpoints.0.iter();
         let earlier = checkpoints
             .filter_map(|(at, heads)| Some((self.ctx.now.since(*at), *heads.get(&shard)?)));
         let (_, oldest) = earlier
@@ -360,7 +362,7 @@ impl<'a> Check<'a> {
         target: Option<LogPosition>,
     ) -> bool {
         let process = self.ctx.tables.process_of(replica);
-        let Some(report) = self.leader.nodes.report(shard, replica) else {
+        let Some(report) = self.ctx.nodes.report(shard, replica) else {
             return false;
         };
         let has_writes = match row.is_in_sync() {

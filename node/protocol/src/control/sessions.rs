@@ -1,9 +1,8 @@
 //! Renews and expires client sessions by the tables' clock. The leader expires sessions that were idle for too long, but
 //! only after every node that is not down has reported all its activity.
 
-use super::leader::Leader;
 use super::message::CLIENTS_PER_HEARTBEAT_MAX;
-use super::step_context::StepContext;
+use super::step_context::Step;
 use crate::tables::command::RENEWALS_MAX;
 use crate::tables::{Command, NodeState};
 use crate::time::{Duration, Instant};
@@ -42,50 +41,48 @@ impl SessionActivity {
             false => self.reported_all.remove(&process),
         };
     }
-}
 
-impl Leader {
-    pub(super) fn expire_sessions(&mut self, ctx: &mut StepContext) {
-        let pause = match self.sessions.more_idle {
+    pub(super) fn expire(&mut self, step: &mut Step) {
+        let pause = match self.more_idle {
             true => BACKLOG_INTERVAL,
             false => EXPIRE_INTERVAL,
         };
-        let last = self.sessions.expired_at;
-        let too_soon = last.is_some_and(|at| ctx.now.since(at) < pause);
+        let last = self.expired_at;
+        let too_soon = last.is_some_and(|at| step.now.since(at) < pause);
         let unreported = |n: &crate::tables::NodeRow| {
             !matches!(n.state, NodeState::Down | NodeState::Removed)
-                && !self.sessions.reported_all.contains(&n.process())
+                && !self.reported_all.contains(&n.process())
         };
-        if too_soon || ctx.tables.nodes().any(unreported) {
+        if too_soon || step.tables.nodes().any(unreported) {
             return;
         }
-        self.sessions.expired_at = Some(ctx.now);
+        self.expired_at = Some(step.now);
         let is_newest = |process: &ProcessId| {
-            let node = ctx.tables.node(process.node);
+            let node = step.tables.node(process.node);
             node.is_some_and(|node| node.process() == *process)
         };
-        self.sessions.reported_all.retain(is_newest);
-        let mut clients = ctx.tables.idle_clients(RENEWALS_MAX);
-        self.sessions.more_idle = clients.len() == RENEWALS_MAX;
-        clients.retain(|client| !self.sessions.active.contains(client));
+        self.reported_all.retain(is_newest);
+        let mut clients = step.tables.idle_clients(RENEWALS_MAX);
+        self.more_idle = clients.len() == RENEWALS_MAX;
+        clients.retain(|client| !self.active.contains(client));
         if !clients.is_empty() {
-            ctx.propose(Command::ExpireSessions { clients });
+            step.out.propose(Command::ExpireSessions { clients });
         }
     }
 
-    pub(super) fn renew_sessions(&mut self, ctx: &mut StepContext) {
-        let interval = ctx.settings.renewal_interval;
-        let last = self.sessions.renewed_at;
-        let too_soon = last.is_some_and(|at| ctx.now.since(at) < interval);
-        if self.sessions.active.is_empty() || too_soon {
+    pub(super) fn renew(&mut self, step: &mut Step) {
+        let interval = step.settings.renewal_interval;
+        let last = self.renewed_at;
+        let too_soon = last.is_some_and(|at| step.now.since(at) < interval);
+        if self.active.is_empty() || too_soon {
             return;
         }
-        self.sessions.renewed_at = Some(ctx.now);
-        let active = std::mem::take(&mut self.sessions.active);
+        self.renewed_at = Some(step.now);
+        let active = std::mem::take(&mut self.active);
         let active: Vec<ClientId> = active.into_iter().collect();
         for chunk in active.chunks(RENEWALS_MAX) {
             let clients = chunk.to_vec();
-            ctx.propose(Command::RenewSessions { clients });
+            step.out.propose(Command::RenewSessions { clients });
         }
     }
 }

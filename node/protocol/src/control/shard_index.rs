@@ -28,11 +28,13 @@ struct IndexedRow {
 pub(super) struct ShardIndex {
     revision: Option<Revision>,
     rows: BTreeMap<ShardId, IndexedRow>,
-    pub(super) primaries: BTreeMap<ProcessId, ProcessPrimaries>,
+    primaries: BTreeMap<ProcessId, ProcessPrimaries>,
     /// The shards with a replica on each node, regardless of the store.
-    pub(super) copies: BTreeMap<NodeId, BTreeSet<ShardId>>,
-    pub(super) joining: BTreeMap<NodeId, BTreeSet<ShardId>>,
-    pub(super) counts: Counts,
+    copies: BTreeMap<NodeId, BTreeSet<ShardId>>,
+    joining: BTreeMap<NodeId, BTreeSet<ShardId>>,
+    counts: Counts,
+    /// Always empty.
+    none: ProcessPrimaries,
 }
 
 /// The shards and nodes whose rows changed since the last update.
@@ -139,8 +141,32 @@ impl ShardIndex {
         }
     }
 
-    pub(super) fn replicas_at(&self, node: NodeId) -> usize {
-        self.copies.get(&node).map_or(0, BTreeSet::len)
+    /// Returns the processes that are the primary of any shard.
+    pub(super) fn primaries(&self) -> impl Iterator<Item = ProcessId> {
+        self.primaries.keys().copied()
+    }
+
+    pub(super) fn led_by(&self, process: ProcessId) -> &ProcessPrimaries {
+        self.primaries.get(&process).unwrap_or(&self.none)
+    }
+
+    /// Returns the lease claim that the process may make, if it is the shard's primary.
+    pub(super) fn claim(&self, shard: ShardId, process: ProcessId) -> Option<Claim> {
+        let (primary, claim) = self.rows.get(&shard)?.primary?;
+        (primary == process).then_some(claim)
+    }
+
+    pub(super) fn shards_at(&self, node: NodeId) -> &BTreeSet<ShardId> {
+        self.copies.get(&node).unwrap_or(&self.none.shards)
+    }
+
+    pub(super) fn counts(&self) -> &Counts {
+        &self.counts
+    }
+
+    /// Returns the shard of each joining replica.
+    pub(super) fn joining(&self) -> impl Iterator<Item = ShardId> {
+        self.joining.values().flatten().copied()
     }
 
     pub(super) fn joining_at(&self, node: NodeId) -> usize {
@@ -154,13 +180,5 @@ fn remove(index: &mut BTreeMap<NodeId, BTreeSet<ShardId>>, node: NodeId, shard: 
         if shards.is_empty() {
             index.remove(&node);
         }
-    }
-}
-
-impl ShardIndex {
-    /// Returns the lease claim that the process may make, if it is the shard's primary.
-    pub(super) fn claim(&self, shard: ShardId, process: ProcessId) -> Option<Claim> {
-        let (primary, claim) = self.rows.get(&shard)?.primary?;
-        (primary == process).then_some(claim)
     }
 }

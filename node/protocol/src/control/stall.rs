@@ -20,7 +20,9 @@
 //! replica must be completed first, it doubles many more times: two candidates that cannot reach each other alternate
 //! as primary, and one of them must stay long enough for a snapshot.
 
-use super::leader::Leader;
+use super::dirty::Dirty;
+use super::health::Health;
+use super::shards::Shards;
 use super::step_context::StepContext;
 use crate::tables::ShardRow;
 use crate::time::{Duration, Instant};
@@ -43,14 +45,8 @@ pub(super) struct Stall {
 
 impl Stall {
     /// Returns the stall state after the shard's row has changed.
-    pub(super) fn update(
-        previous: Option<Stall>,
-        assignment: Option<&ShardRow>,
-        now: Instant,
-    ) -> Option<Stall> {
-        let epoch = assignment
-            .filter(|assignment| !assignment.can_commit() && assignment.epoch > Epoch::ZERO)?
-            .epoch;
+    pub(super) fn update(previous: Option<Stall>, row: &ShardRow, now: Instant) -> Option<Stall> {
+        let epoch = Some(row.epoch).filter(|epoch| !row.can_commit() && *epoch > Epoch::ZERO)?;
         let attempts = previous.map_or(0, |previous| previous.attempts);
         let same = previous.filter(|previous| previous.epoch == epoch);
         Some(same.unwrap_or(Stall {
@@ -69,28 +65,28 @@ impl Stall {
     }
 }
 
-impl Leader {
+impl Shards {
     /// Returns whether the shard has been stalled for so long that any replica able to rejoin the in-sync set would
     /// have done so.
     pub(super) fn is_stalled(&self, ctx: &StepContext, shard: ShardId) -> bool {
-        let stall = self.shards.of(shard).stall;
+        let stall = self.of(shard).stall;
         stall.is_some_and(|it| it.is_overdue(ctx.settings.stall_max, ctx.now))
     }
 
-    pub(super) fn end_stalls(&mut self, ctx: &mut StepContext) {
+    pub(super) fn end_stalls(&mut self, ctx: &mut StepContext, health: &Health, dirty: &mut Dirty) {
         let wait = ctx.settings.stall_max;
-        let stalled = self.shards.all().filter(|(_, it)| {
+        let stalled = self.all().filter(|(_, it)| {
             let overdue = it.stall.is_some_and(|it| it.is_overdue(wait, ctx.now));
             overdue && !it.is_changing()
         });
         let stalled: Vec<ShardId> = stalled.map(|(shard, _)| shard).collect();
         // A damaged replica may be rebuilt now.
-        self.dirty.extend(stalled.iter().copied());
+        dirty.extend(stalled.iter().copied());
         for shard in stalled {
             let Some(assignment) = ctx.tables.shard(shard) else {
                 continue;
             };
-            if self.is_catching_up(ctx, shard, assignment, wait) {
+            if health.is_catching_up(ctx, shard, assignment, wait) {
                 continue;
             }
             let primary = assignment.primary.map(ProcessId::copy);
@@ -101,7 +97,7 @@ impl Leader {
             };
             self.begin_failover(ctx, shard, Epoch::ZERO, None);
             let until = ctx.now + wait;
-            self.shards.change(shard, |it| {
+            self.change(shard, |it| {
                 if let Some(stall) = &mut it.stall {
                     stall.attempts += 1;
                 }
@@ -121,8 +117,8 @@ impl Leader {
         primary: ReplicaId,
     ) -> bool {
         let is_sound = |replica: &ReplicaId| {
-            let report = self.nodes.report(shard, *replica);
-            self.can_replicate(ctx, replica.node) && report.is_some_and(|report| !report.damaged)
+            let report = ctx.nodes.report(shard, *replica);
+            ctx.can_replicate(replica.node) && report.is_some_and(|report| !report.damaged)
         };
         let others = || assignment.copies().filter(|replica| *replica != primary);
         let successors = assignment
@@ -130,7 +126,7 @@ impl Leader {
             .filter(|it| *it != primary && is_sound(it));
         let successors: Vec<ReplicaId> = successors.collect();
         let wait = ctx.settings.stall_max;
-        let stall = self.shards.of(shard).stall;
+        let stall = self.of(shard).stall;
         let had_time = stall.is_some_and(|it| it.has_lasted(wait, SNAPSHOT_DOUBLINGS_MAX, ctx.now));
         let available = if had_time
             && successors
@@ -138,7 +134,7 @@ impl Leader {
                 .any(|replica| !assignment.in_sync.contains(replica))
         {
             let stays = |replica: &ReplicaId| !assignment.leaving.contains(replica);
-            let runs = |replica: &ReplicaId| self.can_replicate(ctx, replica.node);
+            let runs = |replica: &ReplicaId| ctx.can_replicate(replica.node);
             others().filter(stays).filter(runs).count()
         } else {
             let is_complete = |replica: &ReplicaId| assignment.is_secondary(*replica);
