@@ -17,7 +17,7 @@ pub const MANAGER_BINDINGS: &str = "understudy/managers/";
 /// The name prefix under which the leader records the id of the data directory with which each manager joined the
 /// group.
 pub const DIR_BINDINGS: &str = "understudy/folders/";
-pub use understudy_protocol::tables::member_names::NAME_BINDINGS;
+pub use understudy_protocol::tables::bindings::NAME_BINDINGS;
 
 /// Registers a starting process. A retry by the same launch of the process, with the same id, gets the same response.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -3,11 +3,18 @@
 //! Leases use the tables' clock, and a binding is removed when the clock reaches its expiry. When a new leader steps
 //! the clock, all leases restart, because clients could not renew them without a leader.
 
-use super::refusal::{Refusal, check_name, invalid};
+use super::changes::Changes;
+use super::clock::CLOCK_LEAD;
+use super::recovery::RECOVERY;
+use super::refusal::{Refusal, check_name, expect_revision, invalid, not_found, too_many};
+use super::watch::Changed;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use understudy_proto::ids::Revision;
 use understudy_proto::limits;
+
+/// The prefix of the bindings in which managers publish their names. The manager's id follows.
+pub const NAME_BINDINGS: &str = "understudy/manager-names/";
 
 /// The endpoints that a name resolves to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +30,7 @@ pub struct Binding {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Bindings {
     pub(super) revision: Revision,
-    pub(super) rows: BTreeMap<String, Binding>,
+    rows: BTreeMap<String, Binding>,
 }
 
 fn bytes(name: &str, endpoints: &[String]) -> usize {
@@ -31,15 +38,29 @@ fn bytes(name: &str, endpoints: &[String]) -> usize {
 }
 
 impl Bindings {
-    /// Creates or replaces a binding, which renews its lease. The flag in the result is true if watchers can see a
-    /// change.
+    pub(super) fn get(&self, name: &str) -> Option<&Binding> {
+        self.rows.get(name)
+    }
+
+    /// Checks the revision of a binding, which is zero if there is none.
+    pub(super) fn expect(&self, name: &str, revision: Option<Revision>) -> Result<(), Refusal> {
+        let current = self.get(name).map_or(Revision::ZERO, |it| it.revision);
+        expect_revision(revision, current)
+    }
+
+    /// Creates or replaces a binding, which renews its lease. A mere renewal is no change for watchers.
     pub(super) fn bind(
         &mut self,
         name: &str,
         endpoints: &[String],
         lease_ms: Option<u64>,
         clock_ms: u64,
-    ) -> Result<(Binding, bool), Refusal> {
+        changes: &mut Changes,
+    ) -> Result<(), Refusal> {
+        if changes.is_strict() && !self.has_space_for(name, endpoints) {
+            let field = "bytes of all bindings";
+            return Err(too_many(field, limits::BINDINGS_BYTES_MAX));
+        }
         check_path(name)?;
         if endpoints.is_empty() || endpoints.len() > limits::ENDPOINTS_PER_BINDING_MAX {
             return Err(invalid("endpoints", "has to be 1 to 64"));
@@ -52,25 +73,57 @@ impl Bindings {
         }
         let old = self.rows.get(name);
         if old.is_none() && self.rows.len() >= limits::BINDINGS_MAX {
-            return Err(Refusal::TooMany {
-                field: "bindings".to_string(),
-                limit: limits::BINDINGS_MAX as u64,
-            });
+            return Err(too_many("bindings", limits::BINDINGS_MAX));
         }
         let same = |o: &Binding| o.endpoints == endpoints && o.lease_ms == lease_ms;
-        let visible = !old.is_some_and(same);
+        let renewed = old.filter(|old| same(old));
         let binding = Binding {
-            revision: old.map_or(Revision::ZERO, |o| o.revision),
+            revision: renewed.map_or(changes.revision, |old| old.revision),
             endpoints: endpoints.to_vec(),
             lease_ms,
             expires_ms: lease_ms.map(|l| clock_ms.saturating_add(l)),
         };
-        self.rows.insert(name.to_string(), binding.clone());
-        Ok((binding, visible))
+        if renewed.is_none() {
+            changes.push(Changed::Bound(name.to_string(), binding.clone()));
+        }
+        self.rows.insert(name.to_string(), binding);
+        Ok(())
+    }
+
+    pub(super) fn unbind(
+        &mut self,
+        name: &str,
+        revision: Option<Revision>,
+        changes: &mut Changes,
+    ) -> Result<(), Refusal> {
+        let binding = self.get(name);
+        let binding = binding.ok_or_else(|| not_found(format!("binding {name}")))?;
+        expect_revision(revision, binding.revision)?;
+        self.rows.remove(name);
+        changes.push(Changed::Unbound(name.to_string()));
+        Ok(())
+    }
+
+    /// Stores the number of a recovery, and drops the bindings that describe the lost managers: those below `managers`,
+    /// and the lead of their clock.
+    pub(super) fn recover(&mut self, number: u64, managers: &str, revision: Revision) {
+        self.revision = revision;
+        let binding = Binding {
+            revision,
+            endpoints: vec![number.to_string()],
+            lease_ms: None,
+            expires_ms: None,
+        };
+        self.rows.insert(RECOVERY.to_string(), binding);
+        let lost = self.list(managers.trim_end_matches('/'));
+        for name in Vec::from_iter(lost.map(|(name, _)| name.to_string())) {
+            self.rows.remove(&name);
+        }
+        self.rows.remove(CLOCK_LEAD);
     }
 
     /// Whether the binding fits into the table's byte limit. Scans the table only if the binding grows.
-    pub(super) fn has_space_for(&self, name: &str, endpoints: &[String]) -> bool {
+    fn has_space_for(&self, name: &str, endpoints: &[String]) -> bool {
         let old = self.rows.get(name);
         let old = old.map_or(0, |old| bytes(name, &old.endpoints));
         let new = bytes(name, endpoints);
@@ -84,15 +137,15 @@ impl Bindings {
             .sum()
     }
 
-    /// Removes the expired bindings and returns their names.
-    pub(super) fn expire(&mut self, clock_ms: u64) -> Vec<String> {
-        let is_expired = |b: &Binding| b.expires_ms.is_some_and(|e| e <= clock_ms);
-        let names = self.rows.iter().filter(|(_, b)| is_expired(b));
-        let names: Vec<String> = names.map(|(n, _)| n.clone()).collect();
-        for name in &names {
-            self.rows.remove(name);
-        }
-        names
+    /// Removes the expired bindings.
+    pub(super) fn expire(&mut self, clock_ms: u64, changes: &mut Changes) {
+        self.rows.retain(|name, binding| {
+            let is_expired = binding.expires_ms.is_some_and(|at| at <= clock_ms);
+            if is_expired {
+                changes.push(Changed::Unbound(name.clone()));
+            }
+            !is_expired
+        });
     }
 
     pub(super) fn renew_all(&mut self, clock_ms: u64) {

@@ -3,8 +3,8 @@
 //! The two are normally equal. But the tables' clock dates client ids, so it never falls, and a recovery or a restore may
 //! advance it. The *lead* is stored in a binding, which managers of every release keep.
 
+use super::bindings::Bindings;
 use super::command::Command;
-use super::state::Tables;
 use understudy_proto::ids::Revision;
 
 pub const CLOCK_LEAD: &str = "understudy/clock-lead";
@@ -21,9 +21,9 @@ pub enum ClockLead {
     ResetRequested,
 }
 
-impl Tables {
-    pub fn clock_lead(&self) -> ClockLead {
-        let binding = self.binding(CLOCK_LEAD);
+impl ClockLead {
+    pub(super) fn of(bindings: &Bindings) -> ClockLead {
+        let binding = bindings.get(CLOCK_LEAD);
         match binding.and_then(|it| Some((it.endpoints.first()?.as_str(), it.revision))) {
             Some((RESET, _)) => ClockLead::ResetRequested,
             Some((text, revision)) => text

@@ -17,13 +17,10 @@
 //! lower epoch, and seals all replicas again.
 
 use super::apply::COUNTER_MAX;
-use super::membership::NodeState;
-use super::refusal::{Refusal, not_allowed};
 use super::row::{PendingFailover, RowContext, ShardRow};
-use super::state::Tables;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use understudy_proto::ids::{Epoch, LogPosition, NodeId, ProcessId, ReplicaId, RequestId};
+use understudy_proto::ids::{Epoch, LogPosition, ProcessId, ReplicaId};
 
 /// The namespace that etcd's clients use.
 pub const ETCD_NAMESPACE: &str = "etcd";
@@ -162,83 +159,5 @@ impl ShardRow {
             None if self.is_uncertain() => Some(epoch),
             None => self.forced,
         };
-    }
-}
-
-impl Tables {
-    /// Whether any command succeeded under this id, as far as the response cache remembers.
-    pub fn has_succeeded(&self, id: RequestId) -> bool {
-        self.answers.has_succeeded(id)
-    }
-
-    /// Checks that the operator's choice can be promoted.
-    pub(super) fn check_forced(&self, row: &ShardRow, forced: &Forced) -> Result<(), Refusal> {
-        let Some(primary) = row.primary else {
-            return Err(not_allowed("the shard is not placed yet"));
-        };
-        if !self.is_available(forced.copy) {
-            return Err(not_allowed(
-                "the node of that copy is down, or has another store now",
-            ));
-        }
-        let runs = self.is_available(primary.copy())
-            && self.process_of(primary.copy()) == Some(primary)
-            && !self.has_ended(primary);
-        if runs && row.begun.is_none() {
-            return Err(not_allowed("the shard's primary is up: transfer it"));
-        }
-        match forced.stopped {
-            Some(stopped) if stopped != primary => {
-                let why = "the process that was said to be stopped is not the shard's primary";
-                Err(not_allowed(why))
-            }
-            Some(_) if runs => Err(not_allowed(
-                "the old primary's process is not stopped: the managers hear it",
-            )),
-            _ if row.joining.contains(&forced.copy) && forced.least == LogPosition::ZERO => {
-                Err(not_allowed("that copy has nothing yet"))
-            }
-            _ => self.check_choice(row, forced.copy),
-        }
-    }
-
-    /// Resolves the node that the operator named to a replica, preferring the node's current store. The row may also
-    /// name a former store of the node, since no replica is removed during a failover.
-    pub fn replica_at(&self, row: &ShardRow, node: NodeId) -> Option<ReplicaId> {
-        let of_node = || row.copies().filter(|replica| replica.node == node);
-        let present = of_node().find(|replica| self.process_of(*replica).is_some());
-        present.or_else(|| of_node().next())
-    }
-
-    /// Checks that the operator may choose the replica: a complete one, or a joining one if no complete replica is up.
-    pub fn check_choice(&self, row: &ShardRow, replica: ReplicaId) -> Result<(), Refusal> {
-        if row.complete_replicas().any(|other| other == replica) {
-            return Ok(());
-        }
-        if !row.joining.contains(&replica) {
-            return Err(not_allowed("that node has no copy of the shard"));
-        }
-        let joins = "that copy joins, and others may have trimmed what it lacks";
-        if !self.is_strict() {
-            return Err(not_allowed(joins));
-        }
-        match row
-            .complete_replicas()
-            .find(|other| self.is_available(*other))
-        {
-            Some(ReplicaId { node, .. }) => {
-                let why = format!("{joins}: choose that of node {node}, which is complete");
-                Err(not_allowed(&why))
-            }
-            None => Ok(()),
-        }
-    }
-
-    fn is_available(&self, replica: ReplicaId) -> bool {
-        let node = self
-            .node(replica.node)
-            .filter(|node| node.copy() == replica);
-        node.is_some_and(|node| !matches!(node.state, NodeState::Down | NodeState::Removed))
-            && !self.is_lost(replica)
     }
 }

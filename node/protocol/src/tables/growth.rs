@@ -10,14 +10,10 @@
 //! The grown namespace has a new id. Whatever describes the old layout, such as a route, a cursor or a backup, names the old
 //! id, and cannot be mistaken for a description of the new one.
 
-use super::forced::ETCD_NAMESPACE;
-use super::naming::{Namespace, Naming};
-use super::refusal::{Refusal, invalid, not_allowed};
-use super::state::Tables;
+use super::naming::Namespace;
 use crate::assignment::Children;
 use serde::{Deserialize, Serialize};
 use understudy_proto::ids::{Epoch, NamespaceId, ReplicaId, Revision, ShardId};
-use understudy_proto::limits::{RESTORE_SPLIT_MAX, SHARDS_PER_NAMESPACE_MAX};
 
 /// The distance between the first epochs of two new shards. A log position therefore shows which shard it is from, even if
 /// a client has stored it under the parent's index.
@@ -91,84 +87,5 @@ impl Namespace {
             let owner = offset.map(|offset| offset / EPOCH_STRIDE);
             owner.is_some_and(|it| it < u64::from(shards) && it != u64::from(index % shards))
         })
-    }
-}
-
-impl Tables {
-    /// Returns why the namespace may not grow to this number of shards.
-    pub fn check_growth(
-        &self,
-        name: &str,
-        shards: u32,
-        may_separate_keys: bool,
-    ) -> Result<(), Refusal> {
-        self.check_growth_as_if(name, shards, may_separate_keys, false)
-    }
-
-    /// Like [`Tables::check_growth`], for a namespace that may be about to get transactions.
-    pub fn check_growth_as_if(
-        &self,
-        name: &str,
-        shards: u32,
-        may_separate_keys: bool,
-        with_transactions: bool,
-    ) -> Result<(), Refusal> {
-        let namespace = self.known_namespace(name)?;
-        let old = namespace.shards;
-        match namespace.growth {
-            Some(growth) if growth.shards != shards => {
-                return Err(not_allowed(&format!(
-                    "the namespace is already growing to {} shards: wait until it has, or cancel that",
-                    growth.shards
-                )));
-            }
-            None if shards != old => {}
-            _ => return Ok(()),
-        }
-        let max = SHARDS_PER_NAMESPACE_MAX.min(old * RESTORE_SPLIT_MAX);
-        if shards < old {
-            let why = format!("cannot fall below the current {old}: a namespace does not shrink");
-            return Err(invalid("shards", &why));
-        }
-        if !shards.is_multiple_of(old) || shards > max {
-            let why = format!("has to be a multiple of the current {old}, and at most {max}");
-            return Err(invalid("shards", &why));
-        }
-        let why = match namespace.settings.transactions || with_transactions {
-            _ if name == ETCD_NAMESPACE => {
-                "the namespace etcd keeps its one shard, because etcd's revisions come from a single log"
-            }
-            false if namespace.is_distribution() => {
-                "an in_sync namespace with one shard is a distribution, whose subscribers need a single log; if it has no \
-                 subscribers, turn on transactions first"
-            }
-            false if !may_separate_keys => {
-                "without transactions, keys that share a shard today may end up in different shards, and a request with such \
-                 keys then fails; keys with a common {tag} stay together. Turn on transactions first, or accept this with \
-                 --separate-keys"
-            }
-            _ => return self.naming.check_room_for(shards),
-        };
-        Err(not_allowed(why))
-    }
-}
-
-impl Naming {
-    /// Whether a growth has replaced the shard. That is certain even after a recovery of the managers.
-    pub(super) fn is_replaced(&self, shard: ShardId) -> bool {
-        let mut earlier = self.namespaces.values().flat_map(|it| &it.earlier);
-        earlier.any(|it| {
-            (it.first_shard.0..it.first_shard.0 + u64::from(it.shards)).contains(&shard.0)
-        })
-    }
-
-    /// Cancels all growths. After a recovery of the managers their ids count as unknown, and could never be deleted.
-    pub(super) fn cancel_growths(&mut self) {
-        for namespace in self.namespaces.values_mut() {
-            namespace.growth = None;
-        }
-        for row in self.shards.values_mut() {
-            row.children = None;
-        }
     }
 }

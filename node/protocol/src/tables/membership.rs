@@ -7,8 +7,11 @@
 //! as down. Until then the registration is rejected (`NodeNameTaken`). A store that belonged to another node, or to a
 //! removed node, is always rejected.
 
+mod commands;
+mod recovery;
+
 use super::recovery::UNKNOWN_MARGIN;
-use super::refusal::{Refusal, check_name, invalid};
+use super::refusal::{Refusal, check_name, invalid, not_allowed, too_many};
 use crate::features::FeatureLevel;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -163,11 +166,33 @@ impl NodeRow {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Membership {
     pub(super) revision: Revision,
-    pub(super) last_id: NodeId,
-    pub(super) nodes: BTreeMap<NodeId, NodeRow>,
+    last_id: NodeId,
+    nodes: BTreeMap<NodeId, NodeRow>,
 }
 
 impl Membership {
+    pub(super) fn get(&self, node: NodeId) -> Option<&NodeRow> {
+        self.nodes.get(&node)
+    }
+
+    pub(super) fn rows(&self) -> impl Iterator<Item = &NodeRow> {
+        self.nodes.values()
+    }
+
+    pub(super) fn process_of(&self, replica: ReplicaId) -> Option<ProcessId> {
+        let node = self.get(replica.node)?;
+        (node.store == replica.store).then(|| node.process())
+    }
+
+    pub(super) fn has_ended(&self, process: ProcessId) -> bool {
+        self.get(process.node).is_some_and(|n| n.has_ended(process))
+    }
+
+    /// Whether the process is its node's newest one, and is not known to have ended.
+    pub(super) fn is_current(&self, process: ProcessId) -> bool {
+        self.process_of(process.copy()) == Some(process) && !self.has_ended(process)
+    }
+
     pub(super) fn by_name(&self, name: &str) -> Option<&NodeRow> {
         let living = |n: &&NodeRow| n.name == name && n.state != NodeState::Removed;
         self.nodes.values().find(living)
@@ -209,7 +234,7 @@ impl Membership {
         // node's replicas.
         if let Some(id) = r.node.filter(|id| strict && *id != old.id) {
             let (name, other) = (&r.name, old.id);
-            return Err(super::refusal::not_allowed(&format!(
+            return Err(not_allowed(&format!(
                 "this data folder is of node {id}, and {name} is node {other}: choose another name, or start with an empty folder"
             )));
         }
@@ -249,7 +274,7 @@ impl Membership {
             Some(NodeRow { name, .. }) => format!("is called {name}: give it that name, or"),
             None => "is not in the cluster:".to_string(),
         };
-        super::refusal::not_allowed(&format!(
+        not_allowed(&format!(
             "this data folder is of node {id}, which {what} start with an empty folder"
         ))
     }
@@ -262,10 +287,7 @@ impl Membership {
         let mut removed = self.nodes.values();
         let removed = removed.find(|node| node.state == NodeState::Removed);
         let oldest = removed.map(|node| node.id);
-        let oldest = oldest.ok_or_else(|| Refusal::TooMany {
-            field: "nodes".to_string(),
-            limit: limits::NODES_MAX as u64,
-        })?;
+        let oldest = oldest.ok_or_else(|| too_many("nodes", limits::NODES_MAX))?;
         self.nodes.remove(&oldest);
         Ok(())
     }
@@ -283,7 +305,7 @@ impl Membership {
         let removed = |n: &NodeRow| n.store == r.store && n.state == NodeState::Removed;
         if self.nodes.values().any(removed) {
             let why = "this node was removed: stop its process, or start it with an empty folder";
-            return Err(super::refusal::not_allowed(why));
+            return Err(not_allowed(why));
         }
         match self.nodes.values().find(other) {
             Some(n) => Err(Refusal::StoreTaken {
@@ -295,7 +317,11 @@ impl Membership {
     }
 }
 
-pub(super) fn new_row(id: NodeId, r: &Registration) -> NodeRow {
+pub(super) fn is_member(node: &NodeRow) -> bool {
+    node.state != NodeState::Removed
+}
+
+fn new_row(id: NodeId, r: &Registration) -> NodeRow {
     NodeRow {
         id,
         revision: Revision::ZERO,

@@ -5,10 +5,22 @@
 //! and deterministic, so managers that applied the same log have equal tables. The controllers in [`crate::control`]
 //! read `&Tables` and propose commands.
 //!
-//! - `command` defines the commands, and `apply` executes them. `responses` caches responses for retries. `refusal`
-//!   defines the errors.
-//! - `membership` holds the nodes, `naming` the namespaces, `sessions` the clients, `bindings` the service names of
-//!   applications, `settings` and `features` the cluster-wide configuration, and `access` the permissions.
+//! Each table owns its rows, and applies its own part of a command. Only its revision is set from outside.
+//!
+//! | table | holds | its commands also use |
+//! |---|---|---|
+//! | `settings` | the cluster-wide configuration and the feature level | |
+//! | `membership` | the nodes | the shards' rows, to remove a node |
+//! | `naming` | the namespaces, the shards' rows, the lost stores and the unfinished restores | `membership`, and `access` in a restore |
+//! | `sessions` | the clients and the tables' clock | |
+//! | `bindings` | the service names of applications, and values that managers of every release must keep | the clock |
+//! | `access` | the permissions | the namespaces' names, the clock |
+//!
+//! Only `apply` and `recovery` change several tables. `state` has the read accessors.
+//!
+//! - `command` defines the commands, and `changes` collects the changes of one. `responses` caches responses for
+//!   retries. `refusal` defines the errors.
+//! - `features` has the operator's cap on the feature level, and `clock` the lead of the tables' clock.
 //! - `row` is one shard's entry, with its in-sync set (`in_sync`), witnesses (`witness`) and forced promotion
 //!   (`forced`). `mode` changes a namespace and its rows between `lazy` and `in_sync`. `sites` measures the spread of
 //!   a row's replicas.
@@ -22,6 +34,7 @@ pub mod access;
 mod apply;
 pub mod backups;
 pub mod bindings;
+mod changes;
 pub mod clock;
 pub mod command;
 pub mod features;
@@ -29,7 +42,6 @@ pub mod forced;
 pub mod growth;
 mod in_sync;
 pub mod invariants;
-pub mod member_names;
 pub mod membership;
 mod mode;
 #[cfg(feature = "mutants")]

@@ -6,68 +6,10 @@
 //! A change does not set [`ShardRow::forced`]. Replicas keep their `lazy` records as orphans without it. With it, a
 //! replica that was away since an earlier `in_sync` epoch would resubmit records that were never committed.
 
-use super::naming::{Namespace, NamespaceSettings, ReplicationMode};
-use super::refusal::{Refusal, not_allowed};
+use super::naming::ReplicationMode;
 use super::row::ShardRow;
-use super::state::Tables;
-use crate::features::Feature;
 use std::collections::BTreeSet;
 use understudy_proto::ids::ReplicaId;
-
-impl Tables {
-    /// Returns the number of the namespace's shards that are not in its mode yet.
-    pub fn shards_changing_mode(&self, namespace: &Namespace) -> u32 {
-        let rows = namespace.shard_ids().filter_map(|shard| self.shard(shard));
-        let changing = rows.filter(|row| row.mode() != namespace.settings.mode);
-        changing.count() as u32
-    }
-
-    /// Whether the shard is not in the mode of its namespace yet.
-    pub fn is_changing_mode(&self, row: &ShardRow) -> bool {
-        let namespace = self.namespace(row.namespace);
-        namespace.is_some_and(|namespace| namespace.settings.mode != row.mode())
-    }
-
-    /// Checks that the namespace may leave its current mode.
-    pub(super) fn check_mode_change(&self, namespace: &Namespace) -> Result<(), Refusal> {
-        if !self.may_use(Feature::ModeChanges) {
-            // Refusals are cached in the tables, so this text must be the one that earlier versions store.
-            return Err(not_allowed(
-                "the mode of a namespace is fixed at its creation",
-            ));
-        }
-        if namespace.is_distribution() && self.shards_changing_mode(namespace) == 0 {
-            return Err(not_allowed(
-                "an in_sync namespace with one shard cannot become lazy, because subscribers and etcd clients may depend on it",
-            ));
-        }
-        Ok(())
-    }
-
-    /// Checks that new settings keep a namespace with transactions across shards in_sync in every shard. A lazy failover
-    /// could cut off half of a transaction, and transactions may still be in progress whenever the setting is cleared.
-    pub(super) fn check_transactions(
-        &self,
-        namespace: &Namespace,
-        new: &NamespaceSettings,
-    ) -> Result<(), Refusal> {
-        let old = &namespace.settings;
-        let why = match (old.transactions, new.transactions) {
-            (true, false) => "transactions across shards cannot be turned off",
-            (true, true) if new.mode == ReplicationMode::Lazy => {
-                "a namespace with transactions across shards cannot become lazy"
-            }
-            (false, true) if old.mode == ReplicationMode::Lazy => {
-                "transactions across shards need the mode in_sync: change the mode first, and wait until all shards have it"
-            }
-            (false, true) if self.shards_changing_mode(namespace) > 0 => {
-                "transactions across shards need the mode in_sync, and some shards have not reached it yet: wait until they have"
-            }
-            _ => return Ok(()),
-        };
-        Err(not_allowed(why))
-    }
-}
 
 impl ShardRow {
     /// Returns the mode of the row's epoch.

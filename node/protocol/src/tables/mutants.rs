@@ -7,13 +7,13 @@
 use crate::mutant::Mutant;
 use understudy_proto::ids::Epoch;
 
-// in apply/mod.rs: Some(expected) if `expected != current` =>
+// in refusal.rs: Some(expected) if `expected != current` =>
 pub fn has_changed(has_changed: bool) -> bool {
     has_changed && !Mutant::SkipCompareAndSet.on()
 }
 
 /// Returns the first epoch of a new shard.
-// in apply/shards.rs: first_epoch: `self.naming.spent_epoch.next()`,
+// in naming/rows.rs: first_epoch: `self.first_epoch()`,
 pub fn first_epoch(above_all: Epoch) -> Epoch {
     match Mutant::BeginEpochsAnew.on() {
         true => Epoch::ZERO.next(),
@@ -28,7 +28,7 @@ pub fn is_ahead(is_ahead: bool) -> bool {
 }
 
 /// Returns whether a manager's tables are at least as new as any that a peer has seen.
-// in recovery/version.rs: if self.cluster().is_none() || `seen <= own` {
+// in recovery/mod.rs: if self.cluster().is_none() || `seen <= own` {
 pub fn are_newest(are_newest: bool) -> bool {
     are_newest || Mutant::BelieveOldTables.on()
 }

@@ -1,4 +1,4 @@
-//! The state and the commands of restoring one namespace into a running cluster. `apply/namespace_restore.rs` applies the
+//! The state and the commands of restoring one namespace into a running cluster. `apply/restore.rs` applies the
 //! commands, and `backup/relocation.rs` writes the data.
 //!
 //! `Begin` reserves the name, a new namespace id and new shard ids, and fixes a store for each *source shard* (a shard of
@@ -14,7 +14,7 @@
 //! - Reserved shards do not count as deleted, so a node keeps them across a restart.
 
 use super::access::{Administrator, Grant, Scope};
-use super::naming::{Namespace, NamespaceSettings, Naming};
+use super::naming::{Namespace, NamespaceSettings};
 use super::saved::{CLIENTS_MAX, SavedTables};
 use super::state::Tables;
 use crate::features::{Feature, FeatureLevel};
@@ -142,34 +142,6 @@ impl NamespaceRestoreStep {
     }
 }
 
-impl Tables {
-    pub fn pending_restores(&self) -> impl Iterator<Item = &PendingRestore> {
-        self.naming.restores.values()
-    }
-
-    pub fn pending_restore(&self, name: &str) -> Option<&PendingRestore> {
-        self.naming.restore_by_name(name)
-    }
-
-    /// Whether the client has certainly never had a session here. An unknown id at or below the registration floor may
-    /// belong to a session that has ended, and must stay refused.
-    pub(super) fn is_new_client(&self, client: ClientId) -> bool {
-        self.session(client).is_none() && client.unix_ms() > self.registration_floor_ms()
-    }
-}
-
-impl Naming {
-    /// Returns the namespaces that are being restored.
-    pub(super) fn reserved(&self) -> impl Iterator<Item = &Namespace> {
-        self.restores.values().map(|it| &it.reservation.namespace)
-    }
-
-    pub(super) fn restore_by_name(&self, name: &str) -> Option<&PendingRestore> {
-        let mut restores = self.restores.values();
-        restores.find(|it| it.reservation.namespace.name == name)
-    }
-}
-
 impl SavedTables {
     /// Describes one of the backup's namespaces as the source of a restore.
     pub fn restore_source(&self, namespace: &Namespace, backup: String) -> RestoreSource {
@@ -210,7 +182,7 @@ impl SavedTables {
         let owners = self.owners.iter().map(|(client, owner)| (client, &**owner));
         let owners: BTreeMap<&ClientId, &str> = owners.collect();
         let new = self.sessions.iter();
-        let new = new.filter(|(client, _)| tables.is_new_client(*client));
+        let new = new.filter(|(client, _)| tables.sessions.is_new_client(*client));
         let new = new.map(|(client, open)| SavedSession {
             client: *client,
             open: *open,

@@ -1,12 +1,23 @@
 //! The naming table: the namespaces with their settings, and the row of each shard.
 //!
 //! A namespace's shards have consecutive ids. Ids are never reused, not even for a recreated namespace.
+//!
+//! This file reads the table. The modules below it apply the commands, and may read the membership if they are passed it.
+
+mod growth;
+mod lost_stores;
+mod namespace_restore;
+mod namespaces;
+mod recovered_modes;
+mod recovery;
+mod restore;
+mod rows;
 
 use super::apply::{COUNTER_MAX, EPOCH_MARGIN};
 use super::growth::{EarlierLayout, Growth};
 use super::namespace_restore::PendingRestore;
 use super::recovery::REVISION_MARGIN;
-use super::refusal::{Refusal, check_name, invalid, not_allowed};
+use super::refusal::{Refusal, check_name, invalid};
 use super::row::ShardRow;
 use crate::features::{Feature, FeatureLevel};
 use crate::policy::{ConflictPolicy, DedupRetention, LogRetention, ReplicationFormat};
@@ -296,30 +307,30 @@ impl Namespace {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Naming {
     pub(super) revision: Revision,
-    pub(super) last_namespace: NamespaceId,
-    pub(super) last_shard: ShardId,
-    pub(super) namespaces: BTreeMap<NamespaceId, Namespace>,
-    pub(super) names: BTreeMap<String, NamespaceId>,
-    pub(super) shards: BTreeMap<ShardId, ShardRow>,
+    last_namespace: NamespaceId,
+    last_shard: ShardId,
+    namespaces: BTreeMap<NamespaceId, Namespace>,
+    names: BTreeMap<String, NamespaceId>,
+    shards: BTreeMap<ShardId, ShardRow>,
     /// The highest epoch of any deleted shard. New shards start above it, so that a client's log positions from a
     /// deleted namespace never match records of a recreated one.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub(super) spent_epoch: Epoch,
+    spent_epoch: Epoch,
     /// The stores that the operator declared lost. No open cut waits for them.
-    pub(super) lost: BTreeSet<ReplicaId>,
+    lost: BTreeSet<ReplicaId>,
     /// Inclusive ranges of shard ids that a recovery left out because their namespaces are unknown. Their replicas are
     /// never deleted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) unknown: Vec<(ShardId, ShardId)>,
+    unknown: Vec<(ShardId, ShardId)>,
     /// The starting revision of the latest restore, while that restore is unfinished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) restore: Option<Revision>,
+    restore: Option<Revision>,
     /// The namespaces that this restore has passed ahead of its last step.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) staged: BTreeMap<NamespaceId, (Namespace, Vec<super::saved::RestoredRow>)>,
+    staged: BTreeMap<NamespaceId, (Namespace, Vec<super::saved::RestoredRow>)>,
     /// The unfinished restores of single namespaces. Their names and ids are in no other field.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) restores: BTreeMap<NamespaceId, PendingRestore>,
+    restores: BTreeMap<NamespaceId, PendingRestore>,
 }
 
 fn is_zero(epoch: &Epoch) -> bool {
@@ -341,87 +352,64 @@ impl Naming {
         self.namespaces.get(self.names.get(name)?)
     }
 
-    /// Creates the namespace and the empty rows of its shards. `strict` means that no member runs an earlier version,
-    /// which would not apply the limit on all shards.
-    pub(super) fn create(
-        &mut self,
-        name: &str,
-        shards: u32,
-        settings: &NamespaceSettings,
-        revision: Revision,
-        strict: bool,
-    ) -> Result<Namespace, Refusal> {
-        let namespace = self.allocate(name, shards, settings, revision, strict)?;
-        for shard in namespace.shard_ids() {
-            let mut row = ShardRow::new(namespace.id, settings.row_min_in_sync());
-            row.revision = revision;
-            let reused = self.shards.insert(shard, row);
-            assert!(reused.is_none(), "shard {shard} exists already");
-        }
-        self.names.insert(name.to_string(), namespace.id);
-        self.namespaces.insert(namespace.id, namespace.clone());
-        Ok(namespace)
+    pub(super) fn namespace(&self, id: NamespaceId) -> Option<&Namespace> {
+        self.namespaces.get(&id)
     }
 
-    /// Checks the name and the limits, and assigns the ids of a new namespace without adding it.
-    pub(super) fn allocate(
-        &mut self,
-        name: &str,
-        shards: u32,
-        settings: &NamespaceSettings,
-        revision: Revision,
-        strict: bool,
-    ) -> Result<Namespace, Refusal> {
-        check_name("name", name)?;
-        settings.check()?;
-        if shards == 0 || shards > limits::SHARDS_PER_NAMESPACE_MAX {
-            return Err(invalid("shards", "has to be 1 to 4096"));
-        }
-        if self.names.contains_key(name) {
-            return Err(Refusal::AlreadyExists {
-                what: format!("namespace {name}"),
-            });
-        }
-        if self.restore_by_name(name).is_some() {
-            return Err(not_allowed(
-                "an unfinished restore has reserved this name; resume the restore, or delete the namespace",
-            ));
-        }
-        if self.namespaces.len() + self.restores.len() >= limits::NAMESPACES_MAX {
-            return Err(Refusal::TooMany {
-                field: "namespaces".to_string(),
-                limit: limits::NAMESPACES_MAX as u64,
-            });
-        }
-        if strict {
-            self.check_room_for(shards)?;
-        }
-        self.last_namespace = self.last_namespace.next();
-        let namespace = Namespace {
-            id: self.last_namespace,
-            revision,
-            name: name.to_string(),
-            first_shard: self.last_shard.next(),
-            shards,
-            settings: settings.clone(),
-            origin: None,
-            growth: None,
-            earlier: Vec::new(),
-        };
-        self.last_shard = ShardId(self.last_shard.0 + u64::from(shards));
-        Ok(namespace)
+    pub(super) fn namespaces(&self) -> impl Iterator<Item = &Namespace> {
+        self.names.values().filter_map(|id| self.namespace(*id))
     }
 
-    /// Checks that the cluster may have this many further shards, beside those that restores and growths have reserved.
-    pub(super) fn check_room_for(&self, shards: u32) -> Result<(), Refusal> {
-        let growths = self.namespaces.values().filter_map(|it| it.growth);
-        let reserved = (self.reserved().map(|it| it.shards)).chain(growths.map(|it| it.shards));
-        if self.shards.len() + (reserved.sum::<u32>() + shards) as usize <= limits::SHARDS_MAX {
-            return Ok(());
-        }
-        Err(Refusal::TooMany {
-            field: "shards of all namespaces".to_string(),
-            limit: limits::SHARDS_MAX as u64,
+    pub(super) fn shards(&self) -> &BTreeMap<ShardId, ShardRow> {
+        &self.shards
+    }
+
+    pub(super) fn lost(&self) -> &BTreeSet<ReplicaId> {
+        &self.lost
+    }
+
+    pub(super) fn last_namespace(&self) -> NamespaceId {
+        self.last_namespace
+    }
+
+    pub(super) fn last_shard(&self) -> ShardId {
+        self.last_shard
+    }
+
+    /// Returns the epoch with which a new shard starts.
+    pub(super) fn first_epoch(&self) -> Epoch {
+        self.spent_epoch.next()
+    }
+
+    pub(super) fn restores(&self) -> impl Iterator<Item = &PendingRestore> {
+        self.restores.values()
+    }
+
+    /// Returns the namespaces that are being restored.
+    fn reserved(&self) -> impl Iterator<Item = &Namespace> {
+        self.restores.values().map(|it| &it.reservation.namespace)
+    }
+
+    pub(super) fn restore_by_name(&self, name: &str) -> Option<&PendingRestore> {
+        let mut restores = self.restores.values();
+        restores.find(|it| it.reservation.namespace.name == name)
+    }
+
+    /// Whether a growth has replaced the shard. That is certain even after a recovery of the managers.
+    pub(super) fn is_replaced(&self, shard: ShardId) -> bool {
+        let mut earlier = self.namespaces.values().flat_map(|it| &it.earlier);
+        earlier.any(|it| {
+            (it.first_shard.0..it.first_shard.0 + u64::from(it.shards)).contains(&shard.0)
         })
+    }
+
+    pub(super) fn is_deleted(&self, shard: ShardId) -> bool {
+        let mut unknown = self.unknown.iter();
+        let is_unknown = unknown.any(|(first, last)| (*first..=*last).contains(&shard));
+        (!is_unknown || self.is_replaced(shard))
+            && shard <= self.last_shard
+            && shard > ShardId::ZERO
+            && !self.reserved().any(|it| it.shard_range().contains(&shard))
+            && !self.shards.contains_key(&shard)
     }
 }

@@ -99,6 +99,35 @@ pub(super) fn not_allowed(why: &str) -> Refusal {
     }
 }
 
+pub(super) fn not_found(what: String) -> Refusal {
+    Refusal::NotFound { what }
+}
+
+pub(super) fn too_many(field: &str, limit: usize) -> Refusal {
+    Refusal::TooMany {
+        field: field.to_string(),
+        limit: limit as u64,
+    }
+}
+
+pub(super) fn check_count(field: &str, count: usize, limit: usize) -> Result<(), Refusal> {
+    match count <= limit {
+        true => Ok(()),
+        false => Err(too_many(field, limit)),
+    }
+}
+
+/// The check of a compare-and-set. Passes if no revision is expected.
+pub(super) fn expect_revision(
+    expected: Option<Revision>,
+    current: Revision,
+) -> Result<(), Refusal> {
+    match expected {
+        Some(expected) if expected != current => Err(Refusal::Changed { revision: current }),
+        _ => Ok(()),
+    }
+}
+
 /// Validates the name of a namespace, site, node or binding.
 pub(super) fn check_name(field: &str, name: &str) -> Result<(), Refusal> {
     if name.is_empty() || name.len() > limits::NAME_BYTES_MAX {

@@ -53,16 +53,16 @@ impl Tables {
     /// Like `saved`, but with only the first sessions. `sessions_after` returns the others.
     pub fn saved_page(&self, selected: &BTreeSet<NamespaceId>, sessions: usize) -> SavedTables {
         let namespaces = self.namespaces().filter(|it| selected.contains(&it.id));
-        let shards = self.naming.shards.iter();
+        let shards = self.shards().iter();
         let shards = shards.filter(|(_, row)| selected.contains(&row.namespace));
-        let bindings = self.bindings.rows.iter();
+        let bindings = self.bindings("");
         let bindings = bindings.filter(|(name, _)| !name.starts_with(OWN_BINDINGS));
-        let clients = self.sessions.rows.keys().take(sessions);
+        let clients = self.sessions().keys().take(sessions);
         SavedTables {
             namespaces: namespaces.cloned().collect(),
             shards: shards.map(|(shard, row)| (*shard, row.clone())).collect(),
             bindings: bindings
-                .map(|(name, binding)| (name.clone(), binding.clone()))
+                .map(|(name, binding)| (name.to_string(), binding.clone()))
                 .collect(),
             grants: self.access.grants().cloned().collect(),
             ..self.saved_sessions(clients.copied())
@@ -75,9 +75,9 @@ impl Tables {
             cluster: self.cluster(),
             revision: self.revision,
             feature_level: self.feature_level(),
-            last_namespace: self.naming.last_namespace,
-            last_shard: self.naming.last_shard,
-            registration_floor_ms: self.sessions.floor_ms,
+            last_namespace: self.naming.last_namespace(),
+            last_shard: self.naming.last_shard(),
+            registration_floor_ms: self.sessions.floor_ms(),
             ..SavedTables::default()
         };
         for client in clients {

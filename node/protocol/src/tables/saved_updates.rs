@@ -34,7 +34,7 @@ pub struct TablesUpdate {
 impl Tables {
     /// Returns at most `count` sessions that follow the client `after`.
     pub fn sessions_after(&self, after: ClientId, count: usize) -> TablesUpdate {
-        let rows = self.sessions.rows.range((Excluded(after), Unbounded));
+        let rows = self.sessions().range((Excluded(after), Unbounded));
         TablesUpdate {
             tables: self.saved_sessions(rows.map(|(client, _)| *client).take(count)),
             ..TablesUpdate::default()

@@ -5,9 +5,16 @@
 //! after it was idle for the *horizon*. The leader proposes the expiry, because it knows the latest activity, and the
 //! table checks the times again.
 
-use super::refusal::Refusal;
+mod restore;
+
+use super::changes::Changes;
+use super::command::{CommandResponse, RENEWALS_MAX};
+use super::refusal::{Refusal, check_count, not_allowed, too_many};
+use super::responses::CommandResult;
 use super::session_rows::SessionRows;
+use super::watch::Changed;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use understudy_proto::ids::{ClientId, Revision};
 use understudy_proto::limits;
 
@@ -16,6 +23,15 @@ pub enum SessionState {
     Open,
     /// A tombstone: the id is rejected.
     Closed,
+}
+
+impl SessionState {
+    fn of(is_open: bool) -> SessionState {
+        match is_open {
+            true => SessionState::Open,
+            false => SessionState::Closed,
+        }
+    }
 }
 
 /// A client's row.
@@ -37,25 +53,25 @@ pub struct Session {
 pub(super) struct Sessions {
     pub(super) revision: Revision,
     /// The tables' clock, in milliseconds since 1970. Zero until a leader has stepped it.
-    pub(super) clock_ms: u64,
+    clock_ms: u64,
     /// The registration floor: at least the highest value that (clock - horizon) ever had. Never decreases.
-    pub(super) floor_ms: u64,
-    pub(super) horizon_ms: u64,
-    pub(super) rows: SessionRows,
+    floor_ms: u64,
+    horizon_ms: u64,
+    rows: SessionRows,
     /// One range of lost revisions for each recovery of the managers in which stores were missing, oldest first. Only
     /// earlier versions add ranges: they left the sessions open in such a recovery.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) unremembered: Vec<LostRevisions>,
+    unremembered: Vec<LostRevisions>,
 }
 
 /// A range of revisions that lost managers may have issued, and in which sessions may have closed. Both bounds are
 /// exclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LostRevisions {
-    pub(super) after: Revision,
-    pub(super) before: Revision,
+struct LostRevisions {
+    after: Revision,
+    before: Revision,
     /// The wall-clock time of the recovery.
-    pub(super) at_ms: u64,
+    at_ms: u64,
 }
 
 impl Default for Sessions {
@@ -72,17 +88,56 @@ impl Default for Sessions {
 }
 
 impl Sessions {
-    /// Registers the id and returns its row. The flag is false if the session was already open.
-    pub(super) fn register(
+    /// For tests: idle sessions end after this time.
+    pub(super) fn with_horizon(horizon_ms: u64) -> Sessions {
+        Sessions {
+            horizon_ms,
+            ..Sessions::default()
+        }
+    }
+
+    pub(super) fn clock_ms(&self) -> u64 {
+        self.clock_ms
+    }
+
+    pub(super) fn floor_ms(&self) -> u64 {
+        self.floor_ms
+    }
+
+    pub(super) fn rows(&self) -> &BTreeMap<ClientId, Session> {
+        &self.rows
+    }
+
+    /// Returns the clients whose sessions have been idle for longer than the horizon.
+    pub(super) fn idle(&self) -> impl Iterator<Item = ClientId> {
+        let since_ms = self.clock_ms.saturating_sub(self.horizon_ms);
+        self.rows.idle_since(since_ms)
+    }
+
+    /// Registers the id, unless its session is already open.
+    pub(super) fn open(
         &mut self,
         client: ClientId,
         owner: Option<&str>,
-    ) -> Result<(Session, bool), Refusal> {
-        match self.rows.get(&client) {
-            Some(row) if row.state == SessionState::Open => return Ok((row.clone(), false)),
+        changes: &mut Changes,
+    ) -> CommandResult {
+        let row = match self.rows.get(&client) {
+            Some(row) if row.state == SessionState::Open => row.clone(),
             Some(_) => return Err(self.refusal(false, "the session was closed")),
-            None => {}
-        }
+            None if changes.is_strict() && self.rows.len() >= limits::SESSIONS_MAX => {
+                return Err(too_many("clients", limits::SESSIONS_MAX));
+            }
+            None => {
+                self.check_new_id(client)?;
+                let mut row = self.new_row(SessionState::Open);
+                row.owner = owner.map(Into::into);
+                self.publish(client, row, changes)
+            }
+        };
+        Ok(CommandResponse::Session(row))
+    }
+
+    fn check_new_id(&self, client: ClientId) -> Result<(), Refusal> {
         if !client.is_uuid_v7() {
             return Err(self.refusal(false, "it is no UUIDv7"));
         }
@@ -92,15 +147,25 @@ impl Sessions {
         if client.unix_ms() <= self.floor_ms {
             return Err(self.refusal(false, "it is dated before the registration floor"));
         }
-        let row = Session {
-            state: SessionState::Open,
+        Ok(())
+    }
+
+    fn new_row(&self, state: SessionState) -> Session {
+        Session {
+            state,
             revision: Revision::ZERO,
             registered_ms: self.clock_ms,
             active_ms: self.clock_ms,
-            owner: owner.map(Into::into),
-        };
+            owner: None,
+        }
+    }
+
+    /// Stores the row with the command's revision, and records the change.
+    fn publish(&mut self, client: ClientId, mut row: Session, changes: &mut Changes) -> Session {
+        row.revision = changes.revision;
         self.rows.insert(client, row.clone());
-        Ok((row, true))
+        changes.push(Changed::Session(client, row.clone()));
+        row
     }
 
     fn refusal(&self, future: bool, why: &str) -> Refusal {
@@ -111,34 +176,34 @@ impl Sessions {
         }
     }
 
-    /// Records activity for the open sessions among `clients`, and returns their number.
-    pub(super) fn renew(&mut self, clients: &[ClientId]) -> u64 {
-        let mut renewed = 0;
+    /// Records activity for the open sessions among `clients`.
+    pub(super) fn renew(&mut self, clients: &[ClientId]) -> Result<(), Refusal> {
+        check_count("clients", clients.len(), RENEWALS_MAX)?;
         for client in clients {
             if let Some(mut row) = self.rows.get(client).cloned()
                 && row.state == SessionState::Open
             {
                 row.active_ms = self.clock_ms;
                 self.rows.insert(*client, row);
-                renewed += 1;
             }
         }
-        renewed
+        Ok(())
     }
 
     /// Turns the id into a tombstone, even if it was never registered.
-    pub(super) fn close(&mut self, client: ClientId) -> Result<(Session, bool), Refusal> {
-        let (row, _) = match self.rows.get(&client) {
-            Some(row) if row.state == SessionState::Closed => return Ok((row.clone(), false)),
-            Some(row) => (row.clone(), false),
-            None => self.register(client, None)?,
+    pub(super) fn close(&mut self, client: ClientId, changes: &mut Changes) -> CommandResult {
+        let mut row = match self.rows.get(&client).cloned() {
+            Some(row) if row.state == SessionState::Closed => {
+                return Ok(CommandResponse::Session(row));
+            }
+            Some(row) => row,
+            None => {
+                self.check_new_id(client)?;
+                self.new_row(SessionState::Closed)
+            }
         };
-        let closed = Session {
-            state: SessionState::Closed,
-            ..row
-        };
-        self.rows.insert(client, closed.clone());
-        Ok((closed, true))
+        row.state = SessionState::Closed;
+        Ok(CommandResponse::Session(self.publish(client, row, changes)))
     }
 
     /// Whether the session is open and has been idle for longer than the horizon.
@@ -147,61 +212,46 @@ impl Sessions {
             && self.clock_ms.saturating_sub(row.active_ms) > self.horizon_ms
     }
 
-    /// Closes the idle sessions among `clients`, and returns their rows.
+    /// Closes the idle sessions among `clients`.
     pub(super) fn expire(
         &mut self,
         clients: &[ClientId],
-        revision: Revision,
-    ) -> Vec<(ClientId, Session)> {
-        let mut closed = Vec::new();
+        changes: &mut Changes,
+    ) -> Result<(), Refusal> {
+        check_count("clients", clients.len(), RENEWALS_MAX)?;
         for client in clients {
-            let Some(row) = self.rows.get(client).cloned() else {
-                continue;
-            };
-            if self.is_idle(&row) {
-                let state = SessionState::Closed;
-                let row = Session {
-                    state,
-                    revision,
-                    ..row
-                };
-                self.rows.insert(*client, row.clone());
-                closed.push((*client, row));
+            if let Some(mut row) = self.rows.get(client).filter(|it| self.is_idle(it)).cloned() {
+                row.state = SessionState::Closed;
+                self.publish(*client, row, changes);
             }
         }
-        closed
+        Ok(())
     }
 
     /// Handles a store that deleted the dedup entries of a closed session at revision `forgot_by`. If that revision was
-    /// lost, the session is unknown. So all sessions are closed, no earlier id may register again, and the closed rows
-    /// are returned. This also covers all earlier revisions.
-    pub(super) fn close_all_if_lost(
-        &mut self,
-        forgot_by: Revision,
-        revision: Revision,
-    ) -> Vec<(ClientId, Session)> {
+    /// lost, the session is unknown. So all sessions are closed, and no earlier id may register again. This also
+    /// covers all earlier revisions.
+    pub(super) fn close_all_if_lost(&mut self, forgot_by: Revision, changes: &mut Changes) {
         let recovered_ms = self.unremembered.last().map_or(0, |last| last.at_ms);
         let mut gaps = self.unremembered.iter_mut();
         let Some(gap) = gaps.find(|gap| gap.after < forgot_by && forgot_by < gap.before) else {
-            return Vec::new();
+            return;
         };
         gap.after = forgot_by;
         // It is possible that no leader has stepped the clock since the recovery.
         self.floor_ms = self.floor_ms.max(self.clock_ms).max(recovered_ms);
         self.clock_ms = self.floor_ms + 1;
-        let mut closed = Vec::new();
         self.rows.change_all(|client, row| {
             if row.state == SessionState::Open {
-                (row.state, row.revision) = (SessionState::Closed, revision);
-                closed.push((client, row.clone()));
+                (row.state, row.revision) = (SessionState::Closed, changes.revision);
+                changes.push(Changed::Session(client, row.clone()));
             }
         });
-        closed
     }
 
     /// Extends all open sessions before the clock is stepped by `by_ms`, because clients could not renew them during
     /// that time.
-    pub(super) fn extend_all(&mut self, by_ms: u64) {
+    fn extend_all(&mut self, by_ms: u64) {
         self.rows.change_all(|_, row| {
             if row.state == SessionState::Open {
                 row.active_ms += by_ms;
@@ -210,11 +260,25 @@ impl Sessions {
     }
 
     /// Advances the clock and the floor, and drops the tombstones that the floor covers.
-    pub(super) fn raise_clock(&mut self, to_ms: u64) {
-        assert!(to_ms > self.clock_ms, "the table's clock never falls");
+    pub(super) fn raise_clock(
+        &mut self,
+        from_ms: u64,
+        to_ms: u64,
+        step: bool,
+    ) -> Result<(), Refusal> {
+        if from_ms != self.clock_ms {
+            return Err(not_allowed("the table's clock was raised meanwhile"));
+        }
+        if to_ms <= from_ms {
+            return Err(not_allowed("the table's clock never falls"));
+        }
+        if step {
+            self.extend_all(to_ms - from_ms);
+        }
         self.clock_ms = to_ms;
         let floor = to_ms.saturating_sub(self.horizon_ms);
         self.floor_ms = self.floor_ms.max(floor);
         self.rows.drop_closed(self.floor_ms);
+        Ok(())
     }
 }

@@ -4,7 +4,9 @@
 //! the one that waits for its expiry agree. A longer lease applies at once. A shorter lease is granted at once, but
 //! waits use `lease_longest` until the leader has seen the longer leases expire and lowers it.
 
-use super::refusal::{Refusal, invalid};
+use super::changes::Changes;
+use super::refusal::{Refusal, expect_revision, invalid, not_allowed};
+use super::watch::Changed;
 use crate::features::{Feature, FeatureLevel};
 use crate::time::Duration;
 use serde::{Deserialize, Serialize};
@@ -30,7 +32,7 @@ pub struct ClusterSettings {
     /// can be sealed, because a primary that reaches no manager may request an old lease length from its witnesses
     /// indefinitely.
     pub lease_ever: Duration,
-    /// The maximum of the managers' Raft election timeout. See `lower_election_timeout` in `control/leader.rs`.
+    /// The maximum of the managers' Raft election timeout. See `lower_election_timeout` in `control/term.rs`.
     pub election_timeout_max: Duration,
     /// How long a lazy failover waits for slower candidates after the first one was sealed.
     pub slower_candidates_wait: Duration,
@@ -105,6 +107,45 @@ impl ClusterSettings {
         new.lease_ever = new.lease_ever.max(new.lease());
         new.check(self)?;
         Ok(new)
+    }
+
+    /// Founds the cluster, unless it already has an id. Returns the cluster's id.
+    pub(super) fn found(&mut self, id: ClusterId, changes: &mut Changes) -> ClusterId {
+        if self.cluster.is_none() {
+            self.cluster = Some(id);
+            self.publish(changes);
+        }
+        self.cluster.unwrap_or(id)
+    }
+
+    pub(super) fn lower_lease_longest(
+        &mut self,
+        revision: Revision,
+        to: Duration,
+        changes: &mut Changes,
+    ) -> Result<(), Refusal> {
+        expect_revision(Some(revision), self.revision)?;
+        if to < self.lease() || to >= self.lease_longest {
+            return Err(not_allowed("the longest lease is lowered to the lease"));
+        }
+        self.lease_longest = to;
+        self.publish(changes);
+        Ok(())
+    }
+
+    /// Gives the settings the command's revision, and records the change.
+    pub(super) fn publish(&mut self, changes: &mut Changes) {
+        assert!(
+            self.lease_longest >= self.lease(),
+            "lease_longest is shorter than the lease"
+        );
+        assert!(
+            self.feature_level >= changes.level,
+            "the feature level falls to {}",
+            self.feature_level
+        );
+        self.revision = changes.revision;
+        changes.push(Changed::Settings(Box::new(self.clone())));
     }
 
     fn check(&self, old: &ClusterSettings) -> Result<(), Refusal> {

@@ -1,20 +1,25 @@
 //! The `Tables` type, which holds all tables, and its read accessors.
 
 use super::access::AccessTable;
-use super::bindings::{Binding, Bindings};
+use super::bindings::{Binding, Bindings, NAME_BINDINGS};
+use super::clock::ClockLead;
+use super::features::{FEATURE_LEVEL_MAX, level_cap};
 use super::membership::{LaunchId, Membership, NodeRow};
+use super::namespace_restore::PendingRestore;
 use super::naming::{Namespace, Naming};
+use super::refusal::Refusal;
 use super::responses::KeptResponses;
 use super::row::ShardRow;
 use super::sessions::{Session, Sessions};
 use super::settings::ClusterSettings;
 use super::watch::{ChangeLog, Compacted, TableChange};
+use crate::features::{Feature, FeatureLevel};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use understudy_proto::ids::{
-    ClientId, ClusterId, NamespaceId, NodeId, ProcessId, ReplicaId, Revision, ShardId,
+    ClientId, ClusterId, NamespaceId, NodeId, ProcessId, ReplicaId, RequestId, Revision, ShardId,
 };
-use understudy_proto::limits;
+use understudy_proto::{limits, member_name};
 
 /// The manager's replicated tables. `Default` is the state before the first command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,9 +42,10 @@ pub struct Tables {
 impl Tables {
     /// For tests: empty tables in which idle sessions end after this time. All managers must start with the same.
     pub fn with_session_horizon(horizon_ms: u64) -> Tables {
-        let mut tables = Tables::default();
-        tables.sessions.horizon_ms = horizon_ms;
-        tables
+        Tables {
+            sessions: Sessions::with_horizon(horizon_ms),
+            ..Tables::default()
+        }
     }
 
     pub fn revision(&self) -> Revision {
@@ -59,8 +65,24 @@ impl Tables {
         &self.settings
     }
 
+    /// Whether every member supports the feature. Check this before proposing or sending anything newer than the first
+    /// release.
+    pub fn may_use(&self, feature: Feature) -> bool {
+        self.feature_level().has(feature)
+    }
+
+    pub fn feature_level(&self) -> FeatureLevel {
+        self.settings.feature_level
+    }
+
+    /// Returns the operator's cap on the level. A value that is not a number blocks every rise, since the operator
+    /// evidently intended a cap.
+    pub fn feature_level_max(&self) -> Option<FeatureLevel> {
+        level_cap(self.binding(FEATURE_LEVEL_MAX)?)
+    }
+
     pub fn node(&self, node: NodeId) -> Option<&NodeRow> {
-        self.membership.nodes.get(&node)
+        self.membership.get(node)
     }
 
     pub fn node_by_name(&self, name: &str) -> Option<&NodeRow> {
@@ -74,13 +96,12 @@ impl Tables {
 
     /// Returns all nodes in id order, including removed ones.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeRow> {
-        self.membership.nodes.values()
+        self.membership.rows()
     }
 
     /// Returns the newest process of the replica's store. `None` if the node is unknown or has another store now.
     pub fn process_of(&self, replica: ReplicaId) -> Option<ProcessId> {
-        let node = self.node(replica.node)?;
-        (node.store == replica.store).then(|| node.process())
+        self.membership.process_of(replica)
     }
 
     /// Whether the process, or a later process of the same store, is the node's current one.
@@ -91,12 +112,26 @@ impl Tables {
 
     /// Whether that process has certainly ended (exit report, or a later process of the same store).
     pub fn has_ended(&self, process: ProcessId) -> bool {
-        self.node(process.node)
-            .is_some_and(|n| n.has_ended(process))
+        self.membership.has_ended(process)
+    }
+
+    /// Returns the name that the manager has published, or the default name.
+    pub fn manager_name(&self, id: u64) -> String {
+        let binding = self.binding(&format!("{NAME_BINDINGS}{id}"));
+        let name = binding.and_then(|it| it.endpoints.first().cloned());
+        name.unwrap_or_else(|| format!("manager-{id}"))
+    }
+
+    pub fn describe_manager(&self, id: u64) -> String {
+        member_name::manager(id, &self.manager_name(id))
+    }
+
+    pub fn describe_node(&self, id: NodeId) -> String {
+        member_name::node(id.0, self.node(id).map_or("", |node| &node.name))
     }
 
     pub fn namespace(&self, id: NamespaceId) -> Option<&Namespace> {
-        self.naming.namespaces.get(&id)
+        self.naming.namespace(id)
     }
 
     pub fn namespace_by_name(&self, name: &str) -> Option<&Namespace> {
@@ -105,79 +140,108 @@ impl Tables {
 
     /// Returns the namespaces sorted by name.
     pub fn namespaces(&self) -> impl Iterator<Item = &Namespace> {
-        let ids = self.naming.names.values();
-        ids.filter_map(|id| self.naming.namespaces.get(id))
+        self.naming.namespaces()
     }
 
     pub fn shard(&self, shard: ShardId) -> Option<&ShardRow> {
-        self.naming.shards.get(&shard)
+        self.shards().get(&shard)
     }
 
     pub fn shards(&self) -> &BTreeMap<ShardId, ShardRow> {
-        &self.naming.shards
+        self.naming.shards()
     }
 
     /// Whether the shard existed and its namespace was deleted or has grown, so that its replicas may be deleted.
     pub fn shard_is_deleted(&self, shard: ShardId) -> bool {
-        let mut unknown = self.naming.unknown.iter();
-        let is_unknown = unknown.any(|(first, last)| (*first..=*last).contains(&shard));
-        (!is_unknown || self.naming.is_replaced(shard))
-            && shard <= self.naming.last_shard
-            && shard > ShardId::ZERO
-            && !self
-                .naming
-                .reserved()
-                .any(|it| it.shard_range().contains(&shard))
-            && !self.naming.shards.contains_key(&shard)
+        self.naming.is_deleted(shard)
+    }
+
+    /// Whether the shard is not in the mode of its namespace yet.
+    pub fn is_changing_mode(&self, row: &ShardRow) -> bool {
+        let namespace = self.namespace(row.namespace);
+        namespace.is_some_and(|namespace| namespace.settings.mode != row.mode())
+    }
+
+    /// Returns the number of the namespace's shards that are not in its mode yet.
+    pub fn shards_changing_mode(&self, namespace: &Namespace) -> u32 {
+        self.naming.shards_changing_mode(namespace)
+    }
+
+    /// Returns why the namespace may not grow to this number of shards. `with_transactions` assumes that it has them.
+    pub fn check_growth_as_if(
+        &self,
+        name: &str,
+        shards: u32,
+        may_separate_keys: bool,
+        with_transactions: bool,
+    ) -> Result<(), Refusal> {
+        self.naming
+            .check_growth(name, shards, may_separate_keys, with_transactions)
+    }
+
+    pub fn pending_restores(&self) -> impl Iterator<Item = &PendingRestore> {
+        self.naming.restores()
+    }
+
+    pub fn pending_restore(&self, name: &str) -> Option<&PendingRestore> {
+        self.naming.restore_by_name(name)
+    }
+
+    /// Resolves the node that the operator named to a replica, preferring the node's current store. The row may also
+    /// name a former store of the node, since no replica is removed during a failover.
+    pub fn replica_at(&self, row: &ShardRow, node: NodeId) -> Option<ReplicaId> {
+        let of_node = || row.copies().filter(|replica| replica.node == node);
+        let present = of_node().find(|replica| self.process_of(*replica).is_some());
+        present.or_else(|| of_node().next())
+    }
+
+    /// Checks that the operator may choose the replica in a forced promotion.
+    pub fn check_choice(&self, row: &ShardRow, replica: ReplicaId) -> Result<(), Refusal> {
+        let (nodes, level) = (&self.membership, self.feature_level());
+        self.naming.check_choice(nodes, row, replica, level)
+    }
+
+    /// Whether the store is the current store of a node that was not removed, and is not declared lost.
+    pub(crate) fn is_present(&self, replica: ReplicaId) -> bool {
+        self.naming.is_present(&self.membership, replica)
     }
 
     pub fn is_lost(&self, replica: ReplicaId) -> bool {
-        self.naming.lost.contains(&replica)
+        self.naming.lost().contains(&replica)
     }
 
     /// Whether another store of the same node was declared lost.
     pub fn replaces_lost_store(&self, replica: ReplicaId) -> bool {
-        self.naming
-            .lost
-            .iter()
-            .any(|lost| lost.node == replica.node && *lost != replica)
+        let mut lost = self.naming.lost().iter();
+        lost.any(|lost| lost.node == replica.node && *lost != replica)
     }
 
     pub fn session(&self, client: ClientId) -> Option<&Session> {
-        self.sessions.rows.get(&client)
+        self.sessions().get(&client)
     }
 
     pub fn sessions(&self) -> &BTreeMap<ClientId, Session> {
-        &self.sessions.rows
+        self.sessions.rows()
     }
 
     /// Returns up to `limit` clients whose sessions have been idle for longer than the horizon.
     pub fn idle_clients(&self, limit: usize) -> Vec<ClientId> {
-        let since_ms = self.clock_ms().saturating_sub(self.sessions.horizon_ms);
-        self.sessions
-            .rows
-            .idle_since(since_ms)
-            .take(limit)
-            .collect()
+        self.sessions.idle().take(limit).collect()
     }
 
     /// Returns the name, the usage and the maximum of each limit at which the tables refuse to grow.
     pub fn limits(&self) -> [(&'static str, usize, usize); 8] {
-        let naming = &self.naming;
+        let (namespaces, lost) = (self.namespaces().count(), self.naming.lost());
         let tokens = self
             .access
             .tokens()
             .filter(|it| it.until_ms > self.clock_ms());
         [
-            ("client_ids", self.sessions.rows.len(), limits::SESSIONS_MAX),
-            (
-                "namespaces",
-                naming.namespaces.len(),
-                limits::NAMESPACES_MAX,
-            ),
-            ("shards", naming.shards.len(), limits::SHARDS_MAX),
-            ("lost_stores", naming.lost.len(), limits::LOST_STORES_MAX),
-            ("bindings", self.bindings.rows.len(), limits::BINDINGS_MAX),
+            ("client_ids", self.sessions().len(), limits::SESSIONS_MAX),
+            ("namespaces", namespaces, limits::NAMESPACES_MAX),
+            ("shards", self.shards().len(), limits::SHARDS_MAX),
+            ("lost_stores", lost.len(), limits::LOST_STORES_MAX),
+            ("bindings", self.bindings("").count(), limits::BINDINGS_MAX),
             (
                 "binding_bytes",
                 self.bindings.bytes(),
@@ -195,12 +259,16 @@ impl Tables {
 
     /// The tables' clock in milliseconds since 1970; zero before a leader stepped it.
     pub fn clock_ms(&self) -> u64 {
-        self.sessions.clock_ms
+        self.sessions.clock_ms()
     }
 
     /// Returns the registration floor: new client ids with a timestamp at or before it are rejected.
     pub fn registration_floor_ms(&self) -> u64 {
-        self.sessions.floor_ms
+        self.sessions.floor_ms()
+    }
+
+    pub fn clock_lead(&self) -> ClockLead {
+        ClockLead::of(&self.bindings)
     }
 
     /// Returns the client id under which a server sends its own commands, derived from the id that it generated.
@@ -212,8 +280,13 @@ impl Tables {
         self.answers.usable_id(generated, self.clock_ms())
     }
 
+    /// Whether any command succeeded under this id, as far as the response cache remembers.
+    pub fn has_succeeded(&self, id: RequestId) -> bool {
+        self.answers.has_succeeded(id)
+    }
+
     pub fn binding(&self, name: &str) -> Option<&Binding> {
-        self.bindings.rows.get(name)
+        self.bindings.get(name)
     }
 
     /// Returns the binding with this name and those below it, sorted by name.

@@ -4,7 +4,9 @@
 //! revoke each other concurrently, the second command is rejected because its author is no longer an admin.
 
 use super::{AccessTable, AccessUpdate, Grant, TokenRow};
-use crate::tables::refusal::{Refusal, check_name, invalid, not_allowed};
+use crate::tables::changes::Changes;
+use crate::tables::refusal::{Refusal, check_name, invalid, not_allowed, not_found, too_many};
+use crate::tables::watch::Changed;
 use serde::{Deserialize, Serialize};
 use understudy_proto::limits::{GRANTS_MAX, TOKENS_MAX};
 
@@ -101,10 +103,32 @@ impl AccessTable {
     }
 
     /// Revokes the grants of a deleted namespace, so that a new namespace of the same name does not inherit them.
-    pub(in crate::tables) fn plan_namespace_deletion(&self, name: &str) -> Vec<AccessUpdate> {
+    pub(in crate::tables) fn revoke_namespace(&mut self, name: &str, changes: &mut Changes) {
         let grants = self.grants.iter();
         let grants = grants.filter(|grant| grant.namespace() == Some(name));
-        grants.cloned().map(AccessUpdate::Revoked).collect()
+        let updates = grants.cloned().map(AccessUpdate::Revoked).collect();
+        self.publish(updates, changes);
+    }
+
+    pub(in crate::tables) fn restore_grants(
+        &mut self,
+        by: &Administrator,
+        grants: &[Grant],
+        changes: &mut Changes,
+    ) -> Result<(), Refusal> {
+        self.check_admin(by)?;
+        for grant in grants {
+            self.publish(self.plan_grant(grant)?, changes);
+        }
+        Ok(())
+    }
+
+    /// Applies the updates, and records them as changes.
+    pub(in crate::tables) fn publish(&mut self, updates: Vec<AccessUpdate>, changes: &mut Changes) {
+        for update in updates {
+            self.apply(&update, changes.revision);
+            changes.push(Changed::Access(Box::new(update)));
+        }
     }
 
     fn describe_grants(&self, name: &str) -> String {
@@ -124,9 +148,7 @@ impl AccessTable {
         let tokens = tokens.map(|token| AccessUpdate::TokenRevoked(token.sha256));
         let updates: Vec<AccessUpdate> = grants.chain(tokens).collect();
         match updates.is_empty() {
-            true => Err(Refusal::NotFound {
-                what: format!("grant and no token of {name}"),
-            }),
+            true => Err(not_found(format!("grant and no token of {name}"))),
             false => Ok(updates),
         }
     }
@@ -159,17 +181,8 @@ impl AccessTable {
 
     fn plan_revoke_token(&self, id: &str) -> Result<Vec<AccessUpdate>, Refusal> {
         let token = self.tokens.values().find(|token| token.id() == id);
-        let missing = || Refusal::NotFound {
-            what: format!("token {id}; `understudy token list` has all"),
-        };
+        let missing = || not_found(format!("token {id}; `understudy token list` has all"));
         let token = token.ok_or_else(missing)?;
         Ok(vec![AccessUpdate::TokenRevoked(token.sha256)])
-    }
-}
-
-fn too_many(field: &str, limit: usize) -> Refusal {
-    Refusal::TooMany {
-        field: field.to_string(),
-        limit: limit as u64,
     }
 }

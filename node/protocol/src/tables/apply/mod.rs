@@ -1,30 +1,25 @@
-//! Applies commands to the tables, each at most once per request id. The tables change in no other way.
+//! Applies commands to the tables, each at most once per request id. The tables change in no other way. Each
+//! table applies its own part of a command, and this module calls them in order.
 //!
 //! The tables are *strict* once no member runs an earlier version. Until then every manager must compute the same
 //! results as those versions.
 
-mod access;
-mod growth;
-mod lost_stores;
-mod namespace_restore;
-mod nodes;
 mod restore;
-mod sessions;
-mod shards;
 
 pub(super) use restore::COUNTER_MAX;
 pub(crate) use restore::EPOCH_MARGIN;
 
+use super::access::{AccessUpdate, GRANTS_FROM_FOUNDING};
+use super::changes::Changes;
 use super::command::{Command, CommandResponse, Envelope};
-use super::membership::Registration;
-use super::refusal::{Refusal, not_allowed};
+use super::features::check_feature_level;
+use super::membership::{NodeRow, Registration};
+use super::refusal::{Refusal, expect_revision, not_allowed};
 use super::responses::CommandResult;
-use super::settings::ClusterSettings;
 use super::state::Tables;
 use super::watch::{Changed, TableChange};
-use crate::features::FeatureLevel;
-use crate::time::Duration;
-use understudy_proto::ids::{ClusterId, Revision};
+use crate::features::{Feature, FeatureLevel};
+use understudy_proto::ids::ReplicaId;
 
 /// The result of applying one envelope.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,19 +45,16 @@ impl Tables {
                 changes: Vec::new(),
             };
         }
-        let mut changes = Changes {
-            revision: self.revision.next(),
-            list: Vec::new(),
-        };
-        let strict = self.is_strict();
+        let mut changes = Changes::new(self.revision, self.feature_level());
         let response = self.run(&envelope.command, &mut changes);
         // Refusals quote the request and are cached, so their size needs a bound.
-        let response = match strict {
+        let response = match changes.is_strict() {
             true => response.map_err(Refusal::truncated),
             false => response,
         };
         let changes = self.publish(changes);
-        let clock = Some(self.clock_ms()).filter(|clock| *clock > 0 && self.is_strict());
+        let is_strict = self.may_use(Feature::StrictTables);
+        let clock = Some(self.clock_ms()).filter(|clock| *clock > 0 && is_strict);
         self.answers
             .keep(index, envelope.id, fingerprint, response.clone(), clock);
         Applied {
@@ -79,7 +71,7 @@ impl Tables {
     }
 
     fn publish(&mut self, changes: Changes) -> Vec<TableChange> {
-        let Changes { revision, list } = changes;
+        let (revision, list) = (changes.revision, changes.into_list());
         if list.is_empty() {
             return list;
         }
@@ -104,103 +96,179 @@ impl Tables {
     }
 
     fn run(&mut self, command: &Command, changes: &mut Changes) -> CommandResult {
+        let (before, clock_ms) = (self.revision, self.clock_ms());
+        let (nodes, naming) = (&mut self.membership, &mut self.naming);
+        let (settings, sessions) = (&mut self.settings, &mut self.sessions);
         match command {
-            Command::Found { cluster } => self.found_cluster(*cluster, changes),
+            Command::Found { cluster } => {
+                let cluster = settings.found(*cluster, changes);
+                return Ok(CommandResponse::Founded { cluster });
+            }
             Command::SetSettings(change) => {
-                let settings = self.settings.with_change(change)?;
-                self.set_settings(settings, changes)
+                *settings = settings.with_change(change)?;
+                settings.publish(changes);
             }
             Command::LowerLeaseLongest { revision, to } => {
-                self.lower_lease_longest(*revision, *to, changes)
+                settings.lower_lease_longest(*revision, *to, changes)?
             }
-            Command::RegisterNode(registration) => self.register_node(registration, changes),
+            Command::RegisterNode(registration) => return self.register(registration, changes),
             Command::SetNodeState {
                 node,
                 revision,
                 state,
-            } => self.set_node_state(*node, *revision, *state, changes),
+            } => nodes.set_state(*node, *revision, *state, changes)?,
             Command::ReportExit {
                 node,
                 incarnation,
                 launch,
-            } => self.report_exit(*node, *incarnation, launch, changes),
-            Command::DrainNode { node, drain } => self.drain(*node, *drain, changes),
-            Command::RemoveNode { node } => self.remove_node(*node, changes),
+            } => nodes.report_exit(*node, *incarnation, launch, changes)?,
+            Command::DrainNode { node, drain } => nodes.drain(*node, *drain, changes)?,
+            Command::RemoveNode { node } => nodes.remove(*node, naming.shards(), changes)?,
             Command::CreateNamespace {
                 name,
                 shards,
                 settings,
-            } => self.create_namespace(name, *shards, settings, changes),
+            } => return naming.create(name, *shards, settings, changes),
             Command::AlterNamespace {
                 name,
                 revision,
                 settings,
-            } => self.alter_namespace(name, *revision, settings, changes),
+            } => return naming.alter(name, *revision, settings, changes),
             Command::ChangeNamespace { name, change } => {
-                self.change_namespace(name, change, changes)
+                return naming.change(name, change, changes);
             }
-            Command::DeleteNamespace { name } => self.delete_namespace(name, changes),
-            Command::ChangeRows(list) => self.change_rows(list, changes),
-            Command::DeclareStoreLost { copy: replica } => self.declare_lost(*replica, changes),
-            Command::TakeStoreBack { copy: replica } => self.take_store_back(*replica, changes),
-            Command::RegisterSession { client } => self.register_session(*client, None, changes),
+            Command::DeleteNamespace { name } => {
+                if !naming.remove_restore(name, changes) {
+                    naming.delete(name, changes)?;
+                    self.access.revoke_namespace(name, changes);
+                }
+            }
+            Command::ChangeRows(list) => return naming.change_rows(nodes, list, changes),
+            Command::DeclareStoreLost { copy } => naming.declare_lost(nodes, *copy, changes)?,
+            Command::TakeStoreBack { copy } => naming.take_store_back(nodes, *copy, changes)?,
+            Command::RegisterSession { client } => return sessions.open(*client, None, changes),
             Command::OpenSession { client, owner } => {
-                self.register_session(*client, Some(owner), changes)
+                return sessions.open(*client, Some(owner), changes);
             }
-            Command::RenewSessions { clients } => self.renew_sessions(clients),
-            Command::CloseSession { client } => self.close_session(*client, changes),
-            Command::ExpireSessions { clients } => self.expire_sessions(clients, changes),
+            Command::RenewSessions { clients } => sessions.renew(clients)?,
+            Command::CloseSession { client } => return sessions.close(*client, changes),
+            Command::ExpireSessions { clients } => {
+                sessions.expire(clients, changes)?;
+                // Responses are cached in the tables, so this one must stay as earlier versions compute it.
+                return Ok(CommandResponse::Done { revision: before });
+            }
             Command::RaiseClock {
                 from_ms,
                 to_ms,
                 step,
-            } => self.raise_clock(*from_ms, *to_ms, *step, changes),
+            } => {
+                sessions.raise_clock(*from_ms, *to_ms, *step)?;
+                if *step {
+                    self.bindings.renew_all(*to_ms);
+                }
+                self.bindings.expire(*to_ms, changes);
+            }
             Command::Bind {
                 name,
                 endpoints,
                 lease_ms,
                 revision,
-            } => self.bind(name, endpoints, *lease_ms, *revision, changes),
-            Command::Unbind { name, revision } => self.unbind(name, *revision, changes),
+            } => {
+                self.bindings.expect(name, *revision)?;
+                self.bindings
+                    .bind(name, endpoints, *lease_ms, clock_ms, changes)?;
+            }
+            Command::Unbind { name, revision } => self.bindings.unbind(name, *revision, changes)?,
             Command::ForcePromotion {
                 shard,
                 revision,
                 forced,
-            } => self.force_promotion(*shard, *revision, *forced, changes),
+            } => naming.force_promotion(nodes, *shard, *revision, *forced, changes)?,
             Command::RaiseFeatureLevel { to, membership } => {
-                self.raise_feature_level(*to, *membership, changes)
+                expect_revision(Some(*membership), nodes.revision)?;
+                self.raise_feature_level(*to, changes)?;
             }
-            Command::Restore(step) => self.restore(step, changes),
-            Command::RestoreNamespace(step) => self.apply_namespace_restore(step, changes),
-            Command::Grow(step) => self.grow(step, changes),
-            Command::ChangeAccess { by, change } => self.change_access(by, change, changes),
+            Command::Restore(step) => self.restore(step, changes)?,
+            Command::RestoreNamespace(step) => self.restore_namespace(step, changes)?,
+            Command::Grow(step) => return naming.grow(nodes, clock_ms, step, changes),
+            Command::ChangeAccess { by, change } => {
+                let has_namespace = |name: &str| naming.by_name(name).is_some();
+                let updates = self.access.plan(by, change, has_namespace, clock_ms)?;
+                self.access.publish(updates, changes);
+            }
         }
-    }
-
-    fn done_response(&self, changes: &Changes) -> CommandResult {
-        let changed = !changes.list.is_empty();
-        let revision = if changed {
-            changes.revision
-        } else {
-            self.revision
-        };
+        let revision = changes.revision_after();
         Ok(CommandResponse::Done { revision })
     }
-}
 
-/// Collects the changes of one command while it runs.
-pub(super) struct Changes {
-    revision: Revision,
-    list: Vec<TableChange>,
-}
-
-impl Changes {
-    fn push(&mut self, what: Changed) {
-        self.list.push(TableChange {
-            revision: self.revision,
-            what,
-        });
+    fn register(&mut self, registration: &Registration, changes: &mut Changes) -> CommandResult {
+        let (strict, store) = (changes.is_strict(), registration.store);
+        if let Some(lost) = self.naming.lost().iter().find(|it| it.store == store) {
+            return Err(declared_lost_refusal(*lost, strict));
+        }
+        check_feature_level(registration.knows, changes.level)?;
+        let old_replica = self.node_by_name(&registration.name).map(NodeRow::copy);
+        let lost = strict && old_replica.is_some_and(|old| self.is_lost(old));
+        let recovered = self.version().recovery > 0;
+        let (row, new) = self
+            .membership
+            .register(registration, lost, recovered, strict)?;
+        let process = row.process();
+        if new {
+            if let Some(old) = old_replica.filter(|old| old.store != store) {
+                self.naming.forget_eligible(old, changes);
+            }
+            if let Some(revision) = registration.forgot_by {
+                self.sessions.close_all_if_lost(revision, changes);
+            }
+            self.membership.publish(row, changes);
+        }
+        Ok(CommandResponse::Registered { process })
     }
+
+    fn raise_feature_level(
+        &mut self,
+        to: FeatureLevel,
+        changes: &mut Changes,
+    ) -> Result<(), Refusal> {
+        let before = changes.level;
+        if to <= before {
+            return Err(not_allowed("the feature level only rises"));
+        }
+        if self.feature_level_max().is_some_and(|max| to > max) {
+            return Err(not_allowed("a person holds the feature level back"));
+        }
+        self.settings.feature_level = to;
+        self.settings.publish(changes);
+        let begins = |feature| to.has(feature) && !before.has(feature);
+        // A cluster that was founded with access control turns it on once all members support it.
+        if begins(Feature::Access) && self.binding(GRANTS_FROM_FOUNDING).is_some() {
+            let updates = vec![AccessUpdate::Switched(true)];
+            self.access.publish(updates, changes);
+        }
+        if begins(Feature::StrictTables) {
+            self.become_strict();
+        }
+        Ok(())
+    }
+
+    /// Repairs the state that the rules of earlier versions left behind.
+    pub(super) fn become_strict(&mut self) {
+        self.answers.repair_floor(self.clock_ms());
+        self.naming.skip_unrecorded_epochs(self.revision);
+    }
+}
+
+fn declared_lost_refusal(replica: ReplicaId, strict: bool) -> Refusal {
+    // Refusals are cached in the tables, so the text must match that of managers of earlier versions.
+    if !strict {
+        return not_allowed("a person declared this data folder lost: start with an empty one");
+    }
+    let ReplicaId { node, store } = replica;
+    not_allowed(&format!(
+        "a person declared this data folder lost: start with an empty one, or take it back with \
+         'understudy cluster declare-lost {node} {store} --undo'"
+    ))
 }
 
 fn fingerprint(command: &Command) -> u64 {
@@ -221,69 +289,6 @@ fn fingerprint(command: &Command) -> u64 {
     };
     let bytes = bytes.expect("a command always serializes to MessagePack");
     xxhash_rust::xxh3::xxh3_64(&bytes)
-}
-
-/// The check of a compare-and-set. Passes if no revision is expected.
-pub(super) fn expect_revision(
-    expected: Option<Revision>,
-    current: Revision,
-) -> Result<(), Refusal> {
-    match expected {
-        Some(expected) if expected != current => Err(Refusal::Changed { revision: current }),
-        _ => Ok(()),
-    }
-}
-
-impl Tables {
-    /// Founds the cluster, unless it already has an id.
-    fn found_cluster(&mut self, cluster: ClusterId, changes: &mut Changes) -> CommandResult {
-        if let Some(cluster) = self.settings.cluster {
-            return Ok(CommandResponse::Founded { cluster });
-        }
-        let settings = ClusterSettings {
-            cluster: Some(cluster),
-            ..self.settings.clone()
-        };
-        self.set_settings(settings, changes)?;
-        Ok(CommandResponse::Founded { cluster })
-    }
-
-    pub(super) fn set_settings(
-        &mut self,
-        mut settings: ClusterSettings,
-        changes: &mut Changes,
-    ) -> CommandResult {
-        assert!(
-            settings.lease_longest >= settings.lease(),
-            "lease_longest is shorter than the lease"
-        );
-        assert!(
-            settings.feature_level >= self.feature_level(),
-            "the feature level falls to {}",
-            settings.feature_level
-        );
-        settings.revision = changes.revision;
-        self.settings = settings.clone();
-        changes.push(Changed::Settings(Box::new(settings)));
-        self.done_response(changes)
-    }
-
-    fn lower_lease_longest(
-        &mut self,
-        revision: Revision,
-        to: Duration,
-        changes: &mut Changes,
-    ) -> CommandResult {
-        expect_revision(Some(revision), self.settings.revision)?;
-        if to < self.settings.lease() || to >= self.settings.lease_longest {
-            return Err(not_allowed("the longest lease is lowered to the lease"));
-        }
-        let settings = ClusterSettings {
-            lease_longest: to,
-            ..self.settings.clone()
-        };
-        self.set_settings(settings, changes)
-    }
 }
 
 #[cfg(test)]

@@ -23,14 +23,14 @@
 mod clients;
 mod counters;
 mod inventory;
-mod modes;
+
 mod report;
 mod rows;
 mod source;
 mod stores;
 mod version;
 
-pub(super) use counters::{REVISION_MARGIN, REVISIONS_PER_MS, UNKNOWN_MARGIN};
+pub(super) use counters::{Jump, REVISION_MARGIN, REVISIONS_PER_MS, UNKNOWN_MARGIN};
 pub use inventory::{CachedTables, HeldReplica, Inventory};
 pub use report::{
     NodeFound, NodeResponse, RecoveryAction, RecoveryReport, ReplicaFound, ShardFound, UnknownShard,
@@ -41,11 +41,16 @@ pub use version::{
 };
 
 use super::access::{AccessUpdate, GRANTS_FROM_FOUNDING};
-use super::clock::CLOCK_LEAD;
 use super::invariants::violations;
 use super::state::Tables;
 use crate::features::{Feature, FeatureLevel};
-use counters::Jump;
+use clients::recover_sessions;
+use rows::recover_rows;
+use source::{check_ids, check_no_process_acts, choose_source};
+use stores::recover_stores;
+use understudy_proto::ids::Revision;
+
+const HOUR_MS: u64 = 3_600_000;
 
 /// The recovered tables, and a report on how they were derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,21 +106,26 @@ pub fn recover_with(
     }
     let jump = Jump(number);
     let mut tables = directory.clone();
-    let newer = tables.adopt_source(inventories, overrides.source)?;
+    let source = choose_source(&directory, inventories, overrides.source)?;
+    if let Some((_, cached)) = source {
+        tables.adopt(cached);
+    }
+    match overrides.source {
+        Some(_) => check_no_process_acts(inventories)?,
+        None => check_ids(&tables, source.map(|it| it.0), &directory, inventories)?,
+    }
     tables.recover_feature_level(directory.feature_level(), inventories)?;
-    let stores = tables.recover_stores(&directory, inventories, jump)?;
+    let (nodes, naming) = (&mut tables.membership, &mut tables.naming);
+    let stores = recover_stores(nodes, naming, &directory, inventories, jump)?;
     // A repeated recovery must not accept a loss that an earlier one left to the operator.
-    let is_undecided = tables.shards().values().any(|row| row.awaits_operator());
+    let is_undecided = naming.shards().values().any(|row| row.awaits_operator());
     let forced = is_undecided || !stores.missing.is_empty() || overrides != Overrides::default();
-    let sessions_closed = tables.recover_sessions(inventories, forced, now_ms);
-    tables.recover_modes(inventories, forced);
-    let (shards, unknown) = tables.recover_rows(&stores, forced, jump);
-    tables.naming.cancel_growths();
-    tables.advance_ids(inventories, jump);
-    tables.advance_revision(directory.revision, inventories, jump);
-    tables.set_recovery_number(jump.0);
-    tables.unbind_managers(managers);
-    tables.bindings.rows.remove(CLOCK_LEAD);
+    let (sessions, bindings) = (&mut tables.sessions, &tables.bindings);
+    let sessions_closed = recover_sessions(sessions, bindings, inventories, forced, now_ms);
+    naming.recover_modes(inventories, forced);
+    let (shards, unknown) = recover_rows(naming, nodes, &stores, forced, jump);
+    tables.advance(directory.revision, inventories, jump);
+    tables.bindings.recover(number, managers, tables.revision);
     if let Some(fault) = violations(&tables).first() {
         return Err(format!(
             "the recovered tables would be inconsistent: {fault}"
@@ -126,14 +136,14 @@ pub fn recover_with(
         transactions_at_risk: at_risk.map(|it| it.name.clone()).collect(),
         revision: directory.revision,
         new_revision: tables.revision,
-        newer,
+        newer: source.map(|(node, cached)| (node, cached.revision)),
         forced,
         nodes: stores.report(&tables),
         missing: stores.missing,
         shards,
         unknown,
         sessions_closed,
-        registration_floor_ms: tables.sessions.floor_ms,
+        registration_floor_ms: tables.sessions.floor_ms(),
     };
     Ok(Recovered { tables, report })
 }
@@ -153,6 +163,63 @@ fn check_cluster(directory: &Tables, inventories: &[Inventory]) -> Result<(), St
 }
 
 impl Tables {
+    /// Returns the tables that stand for a lost manager's directory. Every node has newer ones.
+    pub fn just_founded(cluster: understudy_proto::ClusterId) -> Tables {
+        let mut tables = Tables::default();
+        tables.settings.cluster = Some(cluster);
+        tables
+    }
+
+    pub fn version(&self) -> TablesVersion {
+        TablesVersion {
+            recovery: recovery_number(self.binding(RECOVERY)),
+            revision: self.revision(),
+        }
+    }
+
+    /// Compares the tables with a version that a peer has seen. A manager that is about to join has no tables yet, and
+    /// accepts any version.
+    pub fn freshness(&self, seen: TablesVersion) -> Freshness {
+        let own = self.version();
+        if self.cluster().is_none() || seen <= own {
+            Freshness::Known
+        } else if seen.recovery > own.recovery {
+            Freshness::Recovered
+        } else {
+            Freshness::Newer
+        }
+    }
+
+    /// Returns the next recovery number. It is normally the wall-clock time, so that two independent recoveries differ.
+    /// Epochs are derived from the number's seconds. So if the clock has not passed the last number, the result exceeds
+    /// that number by the margin for unknown epochs, and still varies with the time.
+    pub fn next_recovery(&self, stores: &[Inventory], now_ms: u64) -> u64 {
+        let known = stores.iter().filter_map(|it| it.tables.as_ref());
+        let known = known
+            .map(|known| known.recovery)
+            .chain(stores.iter().filter_map(|it| it.fence))
+            .max();
+        let last = self.version().recovery.max(known.unwrap_or_default());
+        match now_ms / 1_000 > last / 1_000 {
+            true => now_ms,
+            false => last + (UNKNOWN_MARGIN + 1) * 1_000 + now_ms % HOUR_MS,
+        }
+    }
+
+    /// Takes over a node's tables. The parts that nodes do not receive, such as bindings, stay those of the directory.
+    fn adopt(&mut self, cached: &CachedTables) {
+        self.revision = cached.revision;
+        if let Some(settings) = &cached.settings {
+            self.settings = settings.clone();
+        }
+        self.membership.adopt(&cached.nodes);
+        self.naming.adopt(cached);
+        if let Some(access) = &cached.access {
+            self.access = access.clone();
+        }
+        self.sessions.adopt(cached);
+    }
+
     /// Sets the highest feature level found, because any disk may hold data of that level. The recovered rows need at
     /// least `StrictTables`. Raising the level further would lock out the older nodes of an unfinished upgrade.
     fn recover_feature_level(
@@ -188,11 +255,21 @@ impl Tables {
         Ok(())
     }
 
-    fn unbind_managers(&mut self, prefix: &str) {
-        let bound = self.bindings.list(prefix.trim_end_matches('/'));
-        let names: Vec<String> = bound.map(|(name, _)| name.to_string()).collect();
-        for name in names {
-            self.bindings.rows.remove(&name);
+    /// Advances the counters. Gives everything a new revision and drops the change history, so that all watchers read the
+    /// tables again.
+    fn advance(&mut self, directory: Revision, inventories: &[Inventory], jump: Jump) {
+        let cached = inventories.iter().filter_map(|it| it.tables.as_ref());
+        let recorded = inventories.iter().map(|it| it.forgot_by);
+        let seen = cached.map(|tables| tables.revision).chain(recorded);
+        let revision = jump.revision(seen.fold(directory, Revision::max));
+        self.revision = revision;
+        self.settings.revision = revision;
+        self.membership.advance(inventories, jump, revision);
+        self.naming.advance(inventories, jump, revision);
+        self.sessions.revision = revision;
+        if !self.access.is_unused() {
+            self.access.revision = revision;
         }
+        self.changes.reset(revision);
     }
 }

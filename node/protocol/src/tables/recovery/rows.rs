@@ -17,11 +17,11 @@
 //! - If the old primary may still hold a lease, it stays in the row with its witnesses, so that the failover waits for
 //!   that lease. Otherwise the row names a placeholder process.
 
-use super::HeldReplica;
-use super::counters::Jump;
 use super::report::{RecoveryAction, ReplicaFound, ShardFound, UnknownShard};
-use super::stores::{Stores, is_member};
-use crate::tables::state::Tables;
+use super::stores::Stores;
+use super::{HeldReplica, Jump};
+use crate::tables::membership::{Membership, is_member};
+use crate::tables::naming::Naming;
 use crate::tables::{Forced, Namespace, PendingFailover, ShardRow};
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::{
@@ -45,7 +45,9 @@ impl ShardRow {
 
 /// The inputs for the recovery of one shard.
 struct Shard<'a> {
-    tables: &'a Tables,
+    nodes: &'a Membership,
+    /// The epoch with which a new shard starts.
+    first_epoch: Epoch,
     stores: &'a Stores<'a>,
     namespace: &'a Namespace,
     /// The shard's row in the source.
@@ -57,45 +59,44 @@ struct Shard<'a> {
     is_forced: bool,
 }
 
-impl Tables {
-    /// Returns the plan for each shard, and the replicas of shards that have no row. The nodes' rows must already be
-    /// recovered.
-    pub(super) fn recover_rows(
-        &mut self,
-        stores: &Stores,
-        is_forced: bool,
-        jump: Jump,
-    ) -> (Vec<ShardFound>, Vec<UnknownShard>) {
-        let (mut replicas, mut claims) = (stores.replicas(), claims(stores));
-        let (mut rows, mut found) = (Vec::new(), Vec::new());
-        for (id, old) in self.shards() {
-            // The final check of the tables rejects a row without a namespace.
-            let Some(namespace) = self.namespace(old.namespace) else {
-                continue;
-            };
-            let shard = Shard {
-                tables: self,
-                stores,
-                namespace,
-                old,
-                replicas: replicas.remove(id).unwrap_or_default(),
-                claims: claims.remove(id).unwrap_or_default(),
-                is_forced,
-            };
-            let row = shard.recover(jump);
-            found.push(shard.report(*id, &row));
-            rows.push((*id, row));
-        }
-        self.naming.shards.extend(rows);
-        replicas.retain(|shard, held| {
-            held.values().any(|it| it.present) && !self.naming.is_replaced(*shard)
-        });
-        let unknown = replicas.iter().map(|(shard, held)| UnknownShard {
-            shard: *shard,
-            copies: held.iter().map(replica_report).collect(),
-        });
-        (found, unknown.collect())
+/// Returns the plan for each shard, and the replicas of shards that have no row. The nodes' rows must already be
+/// recovered.
+pub(super) fn recover_rows(
+    naming: &mut Naming,
+    nodes: &Membership,
+    stores: &Stores,
+    is_forced: bool,
+    jump: Jump,
+) -> (Vec<ShardFound>, Vec<UnknownShard>) {
+    let (mut replicas, mut claims) = (stores.replicas(), claims(stores));
+    let (mut rows, mut found) = (Vec::new(), Vec::new());
+    for (id, old) in naming.shards() {
+        // The final check of the tables rejects a row without a namespace.
+        let Some(namespace) = naming.namespace(old.namespace) else {
+            continue;
+        };
+        let shard = Shard {
+            nodes,
+            first_epoch: naming.first_epoch(),
+            stores,
+            namespace,
+            old,
+            replicas: replicas.remove(id).unwrap_or_default(),
+            claims: claims.remove(id).unwrap_or_default(),
+            is_forced,
+        };
+        let row = shard.recover(jump);
+        found.push(shard.report(*id, &row));
+        rows.push((*id, row));
     }
+    naming.replace_rows(rows);
+    replicas
+        .retain(|shard, held| held.values().any(|it| it.present) && !naming.is_replaced(*shard));
+    let unknown = replicas.iter().map(|(shard, held)| UnknownShard {
+        shard: *shard,
+        copies: held.iter().map(replica_report).collect(),
+    });
+    (found, unknown.collect())
 }
 
 fn claims<'a>(stores: &Stores<'a>) -> BTreeMap<ShardId, Vec<&'a ShardRow>> {
@@ -215,7 +216,7 @@ impl Shard<'_> {
         }
         if !self.may_have_lease() {
             if row.primary.is_none() {
-                row.epoch = self.tables.naming.spent_epoch.next();
+                row.epoch = self.first_epoch;
             }
             row.epoch = row.epoch.max(self.last_epoch());
             set_placeholder_primary(row, chosen);
@@ -240,7 +241,7 @@ impl Shard<'_> {
             .witnesses
             .iter()
             .any(|replica| self.responded(*replica));
-        let may_run = |it| self.runs(it) || (has_witness && !self.tables.has_ended(it));
+        let may_run = |it| self.runs(it) || (has_witness && !self.nodes.has_ended(it));
         self.last_epoch() <= self.old.epoch && self.old.primary.is_some_and(may_run)
     }
 
@@ -256,7 +257,7 @@ impl Shard<'_> {
     }
 
     fn may_hold(&self, replica: ReplicaId) -> bool {
-        let node = self.tables.node(replica.node).filter(|it| is_member(it));
+        let node = self.nodes.get(replica.node).filter(|it| is_member(it));
         let settings = &self.namespace.settings;
         node.is_some_and(|node| self.old.has_replica(replica) || settings.allows_site(&node.site))
     }

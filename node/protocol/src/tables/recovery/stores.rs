@@ -1,16 +1,16 @@
-//! Rebuilds the nodes' rows in a recovery, and finds the missing stores.
+//! Finds the current and the missing stores in a recovery.
 //!
 //! Each node has at most one *current* store among those that respond: the store that the source names, or else one
 //! that no tables know, which must be newer than they are. Every other store is *missing* if the source names it
 //! anywhere or if it responds, because it may have writes and cannot be promoted. The stores of removed nodes are
 //! ignored: a node is removed only when no shard needs it.
 
-use super::counters::Jump;
-use super::{HeldReplica, Inventory, NodeFound, NodeResponse};
-use crate::tables::membership::{LaunchId, NodeRow, NodeState, Registration, new_row};
+use super::{HeldReplica, Inventory, Jump, NodeFound, NodeResponse};
+use crate::tables::membership::{Membership, NodeRow, is_member};
+use crate::tables::naming::Naming;
 use crate::tables::state::Tables;
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::ids::{Incarnation, NodeId, ReplicaId, ShardId};
+use understudy_proto::ids::{NodeId, ReplicaId, ShardId};
 
 /// The stores that a recovery knows.
 pub(super) struct Stores<'a> {
@@ -57,122 +57,57 @@ impl Stores<'_> {
     }
 }
 
-pub(super) fn is_member(node: &NodeRow) -> bool {
-    node.state != NodeState::Removed
+/// Updates the nodes' rows from the inventories. `nodes` and `naming` must be those of the source.
+pub(super) fn recover_stores<'a>(
+    nodes: &mut Membership,
+    naming: &mut Naming,
+    directory: &Tables,
+    responses: &'a [Inventory],
+    jump: Jump,
+) -> Result<Stores<'a>, String> {
+    let mut known: BTreeSet<ReplicaId> = nodes.rows().map(NodeRow::copy).collect();
+    known.extend(responses.iter().filter_map(Inventory::copy));
+    known.retain(|replica| nodes.get(replica.node).is_none_or(is_member));
+    for row in naming.shards().values() {
+        known.extend(row.copies());
+        known.extend(row.open_cuts.iter().flat_map(|cut| &cut.stores));
+    }
+    let by_node = current_stores(nodes, directory, responses);
+    nodes.recover(&by_node, jump)?;
+    let members = nodes.rows().filter(|it| is_member(it));
+    let current = members.filter_map(|node| Some((node.copy(), *by_node.get(&node.id)?)));
+    let current = BTreeMap::from_iter(current);
+    // Nodes do not receive the list of lost stores, so the operator may have taken any of these back since.
+    naming.take_back(&known);
+    known.retain(|replica| !current.contains_key(replica));
+    Ok(Stores {
+        responses,
+        current,
+        missing: known,
+    })
 }
 
-impl Tables {
-    /// Updates the nodes' rows from the inventories. `self` must be the source.
-    pub(super) fn recover_stores<'a>(
-        &mut self,
-        directory: &Tables,
-        responses: &'a [Inventory],
-        jump: Jump,
-    ) -> Result<Stores<'a>, String> {
-        let mut known: BTreeSet<ReplicaId> = self.nodes().map(NodeRow::copy).collect();
-        known.extend(responses.iter().filter_map(Inventory::copy));
-        known.retain(|replica| self.node(replica.node).is_none_or(is_member));
-        for row in self.shards().values() {
-            known.extend(row.copies());
-            known.extend(row.open_cuts.iter().flat_map(|cut| &cut.stores));
-        }
-        let by_node = self.current_stores(directory, responses);
-        for (id, inventory) in &by_node {
-            match (self.node(*id), &inventory.registration) {
-                (Some(_), _) => {}
-                (None, Some(registration)) => self.add_node(*id, registration),
-                // Only a running process reports the node's name.
-                (None, None) => {
-                    return Err(format!(
-                        "no tables know node {id}, whose directory was read: start that node, and name its address with --nodes"
-                    ));
-                }
-            }
-        }
-        let mut current = BTreeMap::new();
-        for node in (self.membership.nodes.values_mut()).filter(|it| is_member(it)) {
-            let inventory = by_node.get(&node.id).copied();
-            node.recover(inventory, jump);
-            current.extend(inventory.map(|it| (node.copy(), it)));
-        }
-        // Nodes do not receive the list of lost stores, so the operator may have taken any of these back since.
-        self.naming.lost.retain(|replica| !known.contains(replica));
-        known.retain(|replica| !current.contains_key(replica));
-        Ok(Stores {
-            responses,
-            current,
-            missing: known,
-        })
-    }
-
-    fn current_stores<'a>(
-        &self,
-        directory: &Tables,
-        responses: &'a [Inventory],
-    ) -> BTreeMap<NodeId, &'a Inventory> {
-        let cached = responses.iter().filter_map(|it| it.tables.as_ref());
-        let rows = cached.flat_map(|it| &it.nodes).chain(directory.nodes());
-        let mut seen: BTreeSet<ReplicaId> = rows.map(NodeRow::copy).collect();
-        seen.extend(&directory.naming.lost);
-        let is_named = |replica: ReplicaId| {
-            self.node(replica.node)
-                .is_none_or(|it| it.copy() == replica)
-        };
-        let stores = responses.iter().filter_map(|it| Some((it.copy()?, it)));
-        let stores = stores.filter(|(replica, _)| is_named(*replica) || !seen.contains(replica));
-        let mut stores: Vec<_> = stores.collect();
-        // The map keeps the last store of each node.
-        stores.sort_by_key(|(replica, it)| (is_named(*replica), it.process.is_some()));
-        stores
-            .into_iter()
-            .map(|(replica, it)| (replica.node, it))
-            .collect()
-    }
-
-    /// Adds a node that the source lacks. Of two nodes with one name or store, the one with the higher id is newer, and
-    /// the other must have been removed.
-    fn add_node(&mut self, id: NodeId, registration: &Registration) {
-        let is_same = |other: &NodeRow| {
-            is_member(other)
-                && (other.name == registration.name || other.store == registration.store)
-        };
-        let nodes = &mut self.membership.nodes;
-        if nodes.range(id..).any(|(_, newer)| is_same(newer)) {
-            return;
-        }
-        for older in nodes.values_mut().filter(|it| is_same(it)) {
-            older.state = NodeState::Removed;
-        }
-        nodes.insert(id, new_row(id, registration));
-    }
-}
-
-impl NodeRow {
-    /// A registered process keeps its incarnation. All processes of any other store count as ended: a directory admits
-    /// only one process, and the operator vouches for the unresponsive stores.
-    fn recover(&mut self, inventory: Option<&Inventory>, jump: Jump) {
-        self.store = inventory.map_or(self.store, |it| it.store);
-        // The name stays, because a process may use its host's name until managers correct it.
-        if let Some(registration) = inventory.and_then(|it| it.registration.as_ref()) {
-            self.public = registration.public.clone();
-            self.internal = registration.internal.clone();
-            self.site = registration.site.clone();
-            self.launch = registration.launch.clone();
-            self.agent = registration.agent.clone();
-            self.store_damaged = registration.store_damaged;
-        }
-        if let Some(process) = inventory.and_then(|it| it.process) {
-            self.incarnation = self.incarnation.max(process.incarnation);
-            self.ended = self.ended.min(Incarnation(self.incarnation.0 - 1));
-            self.state = self.alive_state();
-            return;
-        }
-        self.launch = LaunchId::default();
-        self.ended = jump.incarnation(self.incarnation);
-        (self.incarnation, self.state) = match inventory {
-            // The node is about to register, so the leader should not treat it as down.
-            Some(_) => (self.ended.next(), NodeState::Joining),
-            None => (self.ended, NodeState::Down),
-        };
-    }
+fn current_stores<'a>(
+    nodes: &Membership,
+    directory: &Tables,
+    responses: &'a [Inventory],
+) -> BTreeMap<NodeId, &'a Inventory> {
+    let cached = responses.iter().filter_map(|it| it.tables.as_ref());
+    let rows = cached.flat_map(|it| &it.nodes).chain(directory.nodes());
+    let mut seen: BTreeSet<ReplicaId> = rows.map(NodeRow::copy).collect();
+    seen.extend(directory.naming.lost());
+    let is_named = |replica: ReplicaId| {
+        nodes
+            .get(replica.node)
+            .is_none_or(|it| it.copy() == replica)
+    };
+    let stores = responses.iter().filter_map(|it| Some((it.copy()?, it)));
+    let stores = stores.filter(|(replica, _)| is_named(*replica) || !seen.contains(replica));
+    let mut stores: Vec<_> = stores.collect();
+    // The map keeps the last store of each node.
+    stores.sort_by_key(|(replica, it)| (is_named(*replica), it.process.is_some()));
+    stores
+        .into_iter()
+        .map(|(replica, it)| (replica.node, it))
+        .collect()
 }

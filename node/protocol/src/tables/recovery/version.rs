@@ -4,9 +4,7 @@
 //! recovery has an increasing number, and tables of a later recovery are newer regardless of their revision. The number
 //! is stored in a binding, because managers of release 558b942 keep bindings but would drop an unknown setting.
 
-use super::{Inventory, UNKNOWN_MARGIN};
 use crate::tables::bindings::Binding;
-use crate::tables::state::Tables;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,8 +12,6 @@ use understudy_proto::ids::Revision;
 
 /// The binding that holds the recovery number.
 pub const RECOVERY: &str = "understudy/recovery";
-
-const HOUR_MS: u64 = 3_600_000;
 
 /// A version of the tables, ordered by recovery and then by revision.
 #[derive(
@@ -142,52 +138,4 @@ pub enum Freshness {
 pub fn recovery_number(binding: Option<&Binding>) -> u64 {
     let bound = binding.and_then(|binding| binding.endpoints.first());
     bound.and_then(|bound| bound.parse().ok()).unwrap_or(0)
-}
-
-impl Tables {
-    pub fn version(&self) -> TablesVersion {
-        TablesVersion {
-            recovery: recovery_number(self.binding(RECOVERY)),
-            revision: self.revision(),
-        }
-    }
-
-    /// Compares the tables with a version that a peer has seen. A manager that is about to join has no tables yet, and
-    /// accepts any version.
-    pub fn freshness(&self, seen: TablesVersion) -> Freshness {
-        let own = self.version();
-        if self.cluster().is_none() || seen <= own {
-            Freshness::Known
-        } else if seen.recovery > own.recovery {
-            Freshness::Recovered
-        } else {
-            Freshness::Newer
-        }
-    }
-
-    /// Returns the next recovery number. It is normally the wall-clock time, so that two independent recoveries differ.
-    /// Epochs are derived from the number's seconds. So if the clock has not passed the last number, the result exceeds
-    /// that number by the margin for unknown epochs, and still varies with the time.
-    pub fn next_recovery(&self, stores: &[Inventory], now_ms: u64) -> u64 {
-        let known = stores.iter().filter_map(|it| it.tables.as_ref());
-        let known = known
-            .map(|known| known.recovery)
-            .chain(stores.iter().filter_map(|it| it.fence))
-            .max();
-        let last = self.version().recovery.max(known.unwrap_or_default());
-        match now_ms / 1_000 > last / 1_000 {
-            true => now_ms,
-            false => last + (UNKNOWN_MARGIN + 1) * 1_000 + now_ms % HOUR_MS,
-        }
-    }
-
-    pub(super) fn set_recovery_number(&mut self, recovery: u64) {
-        let binding = Binding {
-            revision: self.revision,
-            endpoints: vec![recovery.to_string()],
-            lease_ms: None,
-            expires_ms: None,
-        };
-        self.bindings.rows.insert(RECOVERY.to_string(), binding);
-    }
 }

@@ -1,25 +1,33 @@
 //! Applies the commands that multiply a namespace's shards. `tables/growth.rs` has the argument for their safety.
 
-use super::{Changes, expect_revision};
+use super::{Namespace, Naming};
+use crate::tables::changes::Changes;
 use crate::tables::command::{CommandResponse, RowOp};
+use crate::tables::forced::ETCD_NAMESPACE;
 use crate::tables::growth::{EPOCH_STRIDE, EarlierLayout, Growth, GrowthStep, SealedParent};
-use crate::tables::naming::Namespace;
-use crate::tables::refusal::{Refusal, not_allowed};
+use crate::tables::membership::Membership;
+use crate::tables::refusal::{Refusal, expect_revision, invalid, not_allowed};
 use crate::tables::responses::CommandResult;
 use crate::tables::row::ShardRow;
-use crate::tables::state::Tables;
 use crate::tables::watch::Changed;
-use understudy_proto::ids::{Epoch, NamespaceId, ShardId};
+use understudy_proto::ids::{Epoch, NamespaceId};
+use understudy_proto::limits::{RESTORE_SPLIT_MAX, SHARDS_PER_NAMESPACE_MAX};
 
-impl Tables {
-    pub(super) fn grow(&mut self, step: &GrowthStep, changes: &mut Changes) -> CommandResult {
+impl Naming {
+    pub fn grow(
+        &mut self,
+        nodes: &Membership,
+        clock_ms: u64,
+        step: &GrowthStep,
+        changes: &mut Changes,
+    ) -> CommandResult {
         let namespace = match step {
             GrowthStep::Begin {
                 name,
                 shards,
                 may_separate_keys,
             } => {
-                self.check_growth(name, *shards, *may_separate_keys)?;
+                self.check_growth(name, *shards, *may_separate_keys, false)?;
                 self.begin_growth(self.known_namespace(name)?, *shards, changes)
             }
             GrowthStep::Cancel { name, only } => {
@@ -34,10 +42,57 @@ impl Tables {
                 self.set_growth(namespace, None, changes)
             }
             GrowthStep::Switch { namespace, parents } => {
-                self.switch_layout(*namespace, parents, changes)?
+                self.switch_layout(nodes, clock_ms, *namespace, parents, changes)?
             }
         };
         Ok(CommandResponse::Namespace(Box::new(namespace)))
+    }
+
+    /// Returns why the namespace may not grow to this number of shards. `with_transactions` assumes that it has them.
+    pub fn check_growth(
+        &self,
+        name: &str,
+        shards: u32,
+        may_separate_keys: bool,
+        with_transactions: bool,
+    ) -> Result<(), Refusal> {
+        let namespace = self.known_namespace(name)?;
+        let old = namespace.shards;
+        match namespace.growth {
+            Some(growth) if growth.shards != shards => {
+                return Err(not_allowed(&format!(
+                    "the namespace is already growing to {} shards: wait until it has, or cancel that",
+                    growth.shards
+                )));
+            }
+            None if shards != old => {}
+            _ => return Ok(()),
+        }
+        let max = SHARDS_PER_NAMESPACE_MAX.min(old * RESTORE_SPLIT_MAX);
+        if shards < old {
+            let why = format!("cannot fall below the current {old}: a namespace does not shrink");
+            return Err(invalid("shards", &why));
+        }
+        if !shards.is_multiple_of(old) || shards > max {
+            let why = format!("has to be a multiple of the current {old}, and at most {max}");
+            return Err(invalid("shards", &why));
+        }
+        let why = match namespace.settings.transactions || with_transactions {
+            _ if name == ETCD_NAMESPACE => {
+                "the namespace etcd keeps its one shard, because etcd's revisions come from a single log"
+            }
+            false if namespace.is_distribution() => {
+                "an in_sync namespace with one shard is a distribution, whose subscribers need a single log; if it has no \
+                 subscribers, turn on transactions first"
+            }
+            false if !may_separate_keys => {
+                "without transactions, keys that share a shard today may end up in different shards, and a request with such \
+                 keys then fails; keys with a common {tag} stay together. Turn on transactions first, or accept this with \
+                 --separate-keys"
+            }
+            _ => return self.check_room_for(shards),
+        };
+        Err(not_allowed(why))
     }
 
     /// Does nothing if the namespace has this number of shards, or is growing to it.
@@ -50,8 +105,8 @@ impl Tables {
         if namespace.growth.is_some() || namespace.shards == shards {
             return namespace;
         }
-        let first_shard = self.naming.last_shard.next();
-        self.naming.last_shard.0 += u64::from(shards);
+        let first_shard = self.last_shard.next();
+        self.last_shard.0 += u64::from(shards);
         let growth = Growth {
             first_shard,
             shards,
@@ -68,19 +123,19 @@ impl Tables {
         (namespace.growth, namespace.revision) = (growth, changes.revision);
         changes.push(Changed::Namespace(Box::new(namespace.clone())));
         for (index, shard) in (0..).zip(namespace.shard_ids()) {
-            let row = self.naming.shards.get_mut(&shard);
+            let row = self.shards.get_mut(&shard);
             let row = row.expect("a namespace has the rows of its shards");
-            (row.children, row.revision) = (namespace.children(index), changes.revision);
-            changes.push(Changed::Shard(shard, Box::new(row.clone())));
+            row.children = namespace.children(index);
+            changes.push_row(shard, row);
         }
-        self.naming
-            .namespaces
-            .insert(namespace.id, namespace.clone());
+        self.namespaces.insert(namespace.id, namespace.clone());
         namespace
     }
 
     fn switch_layout(
         &mut self,
+        nodes: &Membership,
+        clock_ms: u64,
         id: NamespaceId,
         parents: &[SealedParent],
         changes: &mut Changes,
@@ -92,11 +147,11 @@ impl Tables {
         };
         let mut highest = Epoch::ZERO;
         for (shard, parent) in old.shard_ids().zip(parents) {
-            highest = highest.max(self.naming.shards[&shard].check_sealed(parent)?);
+            highest = highest.max(self.shards[&shard].check_sealed(parent)?);
         }
         let next_epoch = Epoch((highest.0 + 1).next_multiple_of(EPOCH_STRIDE));
         let mut new = Namespace {
-            id: self.naming.last_namespace.next(),
+            id: self.last_namespace.next(),
             revision: changes.revision,
             first_shard: growth.first_shard,
             shards: growth.shards,
@@ -109,32 +164,26 @@ impl Tables {
             first_shard: old.first_shard,
             shards: old.shards,
             next_epoch,
-            ended_ms: self.clock_ms(),
+            ended_ms: clock_ms,
         });
         let rows = (0..new.shards).map(|index| {
             let parent = index % old.shards;
             let epoch = Epoch(next_epoch.0 + u64::from(index) * EPOCH_STRIDE);
             let sealed = &parents[parent as usize];
             let turn = (index / old.shards) as usize;
-            self.child_row(&new, (old.layout().shard(parent), sealed), turn, epoch)
+            let parent = &self.shards[&old.layout().shard(parent)];
+            self.child_row(nodes, &new, parent, sealed, turn, epoch)
         });
         let rows = rows.collect::<Result<Vec<ShardRow>, Refusal>>()?;
 
-        // A namespace enters before its rows, and leaves after them.
-        self.naming.last_namespace = new.id;
-        self.naming.names.insert(new.name.clone(), new.id);
-        self.naming.namespaces.insert(new.id, new.clone());
-        changes.push(Changed::Namespace(Box::new(new.clone())));
-        for (shard, row) in new.shard_ids().zip(rows) {
-            let reused = self.naming.shards.insert(shard, row.clone());
-            assert!(reused.is_none(), "shard {shard} exists already");
-            changes.push(Changed::Shard(shard, Box::new(row)));
-        }
+        self.last_namespace = new.id;
+        self.add(&new, rows, changes);
+        // A namespace leaves after its rows.
         for shard in old.shard_ids() {
-            self.naming.shards.remove(&shard);
+            self.shards.remove(&shard);
             changes.push(Changed::ShardDeleted(shard));
         }
-        self.naming.namespaces.remove(&id);
+        self.namespaces.remove(&id);
         changes.push(Changed::NamespaceDeleted(id));
         Ok(new)
     }
@@ -142,30 +191,30 @@ impl Tables {
     /// Builds the row of a parent's child with the number `turn`. All heirs have the same contents, as in a first placement.
     fn child_row(
         &self,
+        nodes: &Membership,
         namespace: &Namespace,
-        (parent, sealed): (ShardId, &SealedParent),
+        parent: &ShardRow,
+        sealed: &SealedParent,
         turn: usize,
         epoch: Epoch,
     ) -> Result<ShardRow, Refusal> {
-        let parent = &self.naming.shards[&parent];
         let leader = sealed.primaries[turn % sealed.primaries.len()];
-        let primary = self.process_of(leader);
+        let primary = nodes.process_of(leader);
         let primary = primary.ok_or_else(|| not_allowed("no node has that store now"))?;
         let mut secondaries = sealed.heirs.clone();
         secondaries.retain(|heir| *heir != leader);
-        self.check_op_targets(&RowOp::Place {
+        let op = RowOp::Place {
             primary,
             secondaries: secondaries.clone(),
-        })?;
+        };
+        self.check_op_targets(nodes, &op)?;
         // The child keeps its parent's mode. A minimum that changed during the seal applies from now on.
         let setting = namespace.settings.row_min_in_sync();
         let min_in_sync = parent.min_in_sync.map(|min| setting.unwrap_or(min));
         let mut row = ShardRow::new(namespace.id, min_in_sync);
         row.place_shard(primary, &secondaries, epoch)?;
-        (row.revision, row.forced) = (namespace.revision, parent.forced);
+        row.forced = parent.forced;
         row.heirs = sealed.heirs.iter().copied().collect();
-        let faults = row.violations();
-        assert!(faults.is_empty(), "{faults:?} in {row:?}");
         Ok(row)
     }
 }

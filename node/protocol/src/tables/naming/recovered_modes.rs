@@ -3,24 +3,25 @@
 //! A replica converts its contents before it appends a record of an epoch with another mode. So if its log reaches
 //! beyond the row's epoch, its mode is newer than the row's. The highest such epoch wins, and `in_sync` wins a tie.
 
-use super::Inventory;
-use crate::tables::{ReplicationMode, Tables};
+use super::Naming;
+use crate::tables::ReplicationMode;
+use crate::tables::recovery::Inventory;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::ids::{Epoch, ProcessId, ShardId};
 
-impl Tables {
+impl Naming {
     /// Must run before the rows are recovered.
     ///
     /// One shard is enough to make its namespace `in_sync`. The rows follow at once, because the change may have been
     /// complete. A namespace becomes `lazy` only if all its shards have, and no missing store can hide a change back.
     /// Its rows follow by the usual hand-over, which demotes the stale secondaries.
-    pub(super) fn recover_modes(&mut self, inventories: &[Inventory], is_forced: bool) {
-        let rows = &mut self.naming.shards;
+    pub fn recover_modes(&mut self, inventories: &[Inventory], is_forced: bool) {
+        let rows = &mut self.shards;
         let mut newer = newest_modes(inventories);
         newer.retain(|shard, (epoch, _)| rows.get(shard).is_some_and(|row| row.epoch < *epoch));
         let found_in_sync = |shard: ShardId| newer.get(&shard).map(|(_, in_sync)| *in_sync);
         let running: BTreeSet<ProcessId> = inventories.iter().filter_map(|it| it.process).collect();
-        for namespace in self.naming.namespaces.values_mut() {
+        for namespace in self.namespaces.values_mut() {
             let found: Vec<Option<bool>> = namespace.shard_ids().map(found_in_sync).collect();
             if found.contains(&Some(true)) {
                 let settings = &mut namespace.settings;
