@@ -22,12 +22,12 @@ use crate::codec::Malformed;
 use crate::dedup::DedupEntry;
 use crate::features::FeatureLevel;
 use crate::object::Object;
+use crate::record::conflict::is_reserved;
 use crate::record::{EncodedRecord, Record};
 use crate::store::{
     Contents, Generation, Meta, NO_GENERATION, Orphan, SnapshotProgress, Staging, StoreChange,
     StoreError, Stored,
 };
-use crate::ttl::is_index_key;
 use bytes::Bytes;
 use kept_log::KeptLog;
 use std::collections::{BTreeMap, VecDeque};
@@ -163,7 +163,7 @@ impl Restoring {
         self.shard
     }
 
-    /// Returns the number of objects restored so far, including conflicts.
+    /// Returns the number of objects restored so far. Like a scan, it omits the protocol's own objects.
     pub fn objects(&self) -> u64 {
         self.objects
     }
@@ -185,7 +185,7 @@ impl Restoring {
         match part {
             SavedPart::Head(head) => self.begin_increment(head),
             SavedPart::Objects(objects) => {
-                let counted = objects.iter().filter(|(key, _)| !is_index_key(key));
+                let counted = objects.iter().filter(|(key, _)| !is_reserved(key));
                 self.objects += counted.count() as u64;
                 let put = |(key, object)| StoreChange::PutObject {
                     generation,
@@ -343,7 +343,7 @@ impl Restoring {
                         format!("shard {shard}: an object is not as record {position} found it");
                     StoreError::Corrupt(what)
                 })?;
-                if !is_index_key(&change.key) {
+                if !is_reserved(&change.key) {
                     let exists = u64::from(after.is_some());
                     self.objects = (self.objects + exists).saturating_sub(existed);
                 }

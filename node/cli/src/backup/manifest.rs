@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use understudy_proto::{LogPosition, v1};
-use understudy_protocol::ttl::is_index_key;
+use understudy_protocol::record::conflict::is_reserved;
 
 /// The format of a full backup.
 const FORMAT: u32 = 1;
@@ -125,6 +125,7 @@ pub struct SavedShard {
     /// True if there are no records since the previous backup. The shard then has no file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unchanged: bool,
+    /// The number of objects, without the protocol's own, such as the intents and decisions of transactions.
     pub objects: u64,
     /// The number of dedup entries.
     pub requests: u64,
@@ -276,7 +277,7 @@ impl SavedFile {
 impl SavedShard {
     /// Adds the items of a part to the counts.
     pub fn count(&mut self, part: &v1::ShardPart) {
-        let objects = part.objects.iter().filter(|it| !is_index_key(&it.key));
+        let objects = part.objects.iter().filter(|it| !is_reserved(&it.key));
         self.objects += objects.count() as u64;
         self.requests += part.requests.len() as u64;
         self.records += part.records.len() as u64;

@@ -92,12 +92,15 @@ async fn backups_during_transfers_restore_to_the_exact_total() {
     // Nearly every backup has an intent, and the keys of some intents go to several shards.
     for number in 0..4 {
         let (backup, name) = (dir.path().join(number.to_string()), format!("s{number}"));
-        create(&endpoints, &backup, None).await;
+        let saved = create(&endpoints, &backup, None).await;
         let line = format!(
-            "restore {} --only bank --shards 12 --copies 1 --as {name}",
+            "restore {} --only bank --shards 12 --copies 1 --as {name} -o json",
             backup.display()
         );
-        succeed(&endpoints, &line).await;
+        let restored = serde_json::from_str(&succeed(&endpoints, &line).await).unwrap();
+        for report in [saved, restored] {
+            assert_eq!(report["objects"], ACCOUNTS, "intents do not count");
+        }
         balances(&client, &name).await;
         succeed(&endpoints, &format!("namespace delete {name}")).await;
     }
