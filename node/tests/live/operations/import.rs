@@ -310,7 +310,7 @@ const ADVICE: &[Advice] = &[
         1, "line 2: the operation cannot run on the object as it is (", ("", r#"{"key": "k", "value": {"counter": 2}}"#), "k=#2",
     ),
     ((" --counter n", "key,N\nk,2.50"), 1, "in cents", (" --counter n", "key,N\nk,250"), "k.N=#250"),
-    ((" --counter m", "key,n\nk,2"), 0, "no object has", (" --counter n", "key,n\nk,2"), "k.n=#2"),
+    ((" --counter m", "key,n\nk,2"), 0, "no valid line has", (" --counter n", "key,n\nk,2"), "k.n=#2"),
     (("", "key,value,ttl\nk,1,60"), 0, "`ttl_ms`", ("", "key,value,ttl_ms\nk,1,6000000"), "k=1"),
     (("", "note\n[{\"key\": \"k\", \"value\": \"1\"}]"), 1, "remove that text", ("", "[{\"key\": \"k\", \"value\": \"1\"}]"), "k=1"),
     (("", r#"{"my list": [{"id": "k", "n": 1}]}"#), 1, r#"jq -c '."my list"[]'"#, (" --key id", r#"{"id":"k","n":1}"#), "k.n=1"),
@@ -334,6 +334,8 @@ async fn following_the_advice_for_an_input_loads_it() {
     }
     let replaced = feed(&cluster, &format!("{IMPORT} --key c"), ORDERS, 0);
     assert_eq!(summary(&replaced)["replaced"], 1);
+    let refused = feed(&cluster, "import --key absent --counter n", ORDERS, 1);
+    assert!(!refused.stderr.contains("--counter"), "{}", refused.stderr);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -55,7 +55,7 @@ impl Counters {
 
     pub fn warn_of_missing(&self) {
         for (name, _) in self.names.iter().filter(|(_, is_found)| !is_found) {
-            note!("warning: --counter names {name:?}, but no object has that column or field");
+            note!("warning: --counter names {name:?}, but no valid line has that column or field");
         }
     }
 }

@@ -189,14 +189,17 @@ pub fn read(
     entries: &mpsc::Sender<BudgetedEntry>,
 ) {
     let mut counters = Counters::new(&options.counters);
+    let mut has_valid_entry = false;
     read_each(input, options, &mut |mut entry| {
         if entry.kind == Kind::Object {
             entry.ops = entry.ops.and_then(|ops| counters.convert(ops));
         }
+        has_valid_entry |= entry.ops.is_ok();
         let bytes = budget.take(&entry);
         entries.blocking_send((entry, bytes)).is_ok()
     });
-    if !entries.is_closed() {
+    // The columns and fields of an invalid entry are unknown.
+    if has_valid_entry && !entries.is_closed() {
         counters.warn_of_missing();
     }
 }
