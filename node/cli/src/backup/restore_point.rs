@@ -18,6 +18,11 @@ use std::collections::{BTreeSet, HashMap};
 use understudy_protocol::tables::SavedTables;
 use understudy_protocol::tables::namespace_restore::SavedSession;
 
+/// The remedy for a target time after the newest backup.
+const NEWER_BACKUP_ADVICE: &str = "name a newer backup of the chain. If there is none and the cluster still runs, make one now \
+    with `understudy backup next DIR` or `understudy backup create DIR --since LAST`. A restore from this backup, without --until, \
+    loses all writes since the backup";
+
 /// For each backup of a chain, its files by name.
 type Files<'a> = [HashMap<&'a str, &'a SavedFile>];
 
@@ -79,10 +84,14 @@ impl<'a> RestorePoint<'a> {
         let name = chain.newest().path().display();
         let manifests = || chain.dirs.iter().map(|dir| &dir.manifest);
         let Some(times) = chain.times() else {
-            return Err(BadBackup::new(
-                format!("{name} builds on no other backup, so it has only one restore point"),
-                "leave out --until, or name a backup that was made with --since",
-            ));
+            let only = chain.newest();
+            let remedy = match only.snapshot_shard() {
+                None if only.manifest.ended_ms() <= until_ms => NEWER_BACKUP_ADVICE,
+                _ => "leave out --until, or name a backup that was made with --since",
+            };
+            let what =
+                format!("{name} builds on no other backup, so it has only one restore point");
+            return Err(BadBackup::new(what, remedy));
         };
         let range_error = |remedy| {
             let ranges = times.ranges();
@@ -105,9 +114,7 @@ impl<'a> RestorePoint<'a> {
         let last = later
             .find(|(_, it)| it.began_ms() >= until_ms)
             .map(|(index, _)| index);
-        let last = last.ok_or_else(|| {
-            range_error("name an earlier time, or leave out --until for all that the backup has")
-        })?;
+        let last = last.ok_or_else(|| range_error(NEWER_BACKUP_ADVICE))?;
         let mut gaps = times.gaps;
         gaps.retain(|it| {
             it.times_ms.contains(&until_ms) && matches!(it.kind, GapKind::Split | GapKind::Clock)

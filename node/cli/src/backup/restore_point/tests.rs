@@ -188,10 +188,12 @@ fn a_time_that_the_backups_do_not_reach_is_refused_with_the_range() {
     };
     let range = "any time from 2027-02-01T01:01:00Z to 2027-02-01T02:00:00Z";
     assert!(why(60).contains(range) && why(60).contains("later time"));
-    assert!(why(181).contains(range) && why(181).contains("earlier time"));
+    assert!(why(181).contains(range) && why(181).contains("backup next"));
     let single = Chain::open(&root.path().join("mo")).unwrap();
     let why = RestorePoint::at(&single, DAY).unwrap_err().to_string();
-    assert!(why.contains("only one restore point"), "{why}");
+    assert!(why.contains("only one restore point; leave out"), "{why}");
+    let why = RestorePoint::at(&single, DAY + 90 * MINUTE).unwrap_err();
+    assert!(why.remedy.contains("backup next"), "{why}");
 }
 
 /// Returns a chain of hourly backups without a gap, in which shard 1 is aligned and shard 2 is not.
