@@ -5,6 +5,7 @@ use super::BadBackup;
 use super::manifest::{Manifest, SavedFile, SavedShard};
 use super::parts::{FileEnd, PartReader, PartWriter};
 use rustix::fs::FlockOperation;
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
@@ -12,6 +13,8 @@ use std::path::{Path, PathBuf};
 
 const MANIFEST: &str = "manifest.json";
 const UNFINISHED: &str = "manifest.json.unfinished";
+/// The copy of the newest manifest in a directory of chains.
+pub const LATEST: &str = "latest.json";
 /// More than the manifest of the largest cluster. It bounds the read if a data file is named by mistake.
 const MANIFEST_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Owner only, because the files contain all data of the cluster.
@@ -170,6 +173,42 @@ pub(super) fn is_backup(path: &Path) -> bool {
     [MANIFEST, UNFINISHED, "tables"].into_iter().any(may_exist)
 }
 
+fn no_manifest_error(path: &Path) -> BadBackup {
+    let name = path.display();
+    match newest_backup_in(path) {
+        Some(newest) => BadBackup::new(
+            format!("{name} is a directory of backups"),
+            format!("name one of them: the newest is {}", newest.display()),
+        ),
+        None if path.join(LATEST).exists() => BadBackup::new(
+            format!("the backups in {name} were moved away"),
+            format!(
+                "fetch the newest chain, and name its newest backup. --since needs only {LATEST}"
+            ),
+        ),
+        None => BadBackup::new(
+            format!("{name} has no {MANIFEST}"),
+            "name the directory of a backup, or copy it again with all its files",
+        ),
+    }
+}
+
+/// Finds the newest complete backup in a chain, or in a directory of chains. `backup next` gives both names that end with
+/// a time in UTC, and that sort by age.
+fn newest_backup_in(path: &Path) -> Option<PathBuf> {
+    let entries = fs::read_dir(path).ok()?.flatten();
+    let dirs = entries.filter(|it| {
+        it.file_name().to_string_lossy().ends_with('Z')
+            && it.file_type().is_ok_and(|it| it.is_dir())
+    });
+    let dirs = BTreeSet::from_iter(dirs.map(|it| it.path()));
+    let mut newest_first = dirs.into_iter().rev();
+    newest_first.find_map(|dir| match dir.join(MANIFEST).exists() {
+        true => Some(dir),
+        false => newest_backup_in(&dir),
+    })
+}
+
 /// A complete backup.
 #[derive(Clone, Debug)]
 pub struct BackupDir {
@@ -196,10 +235,7 @@ impl BackupDir {
                 ),
                 "make it again with `understudy backup create DIR`, or use another one",
             ),
-            io::ErrorKind::NotFound => BadBackup::new(
-                format!("{} has no {MANIFEST}", path.display()),
-                "name the directory of a backup, or copy it again with all its files",
-            ),
+            io::ErrorKind::NotFound => no_manifest_error(path),
             io::ErrorKind::NotADirectory => BadBackup::new(
                 format!("{} is a file", path.display()),
                 "name the directory of a backup",
@@ -420,6 +456,23 @@ mod tests {
         fs::write(root.path().join("letter"), "dear").unwrap();
         assert!(NewBackup::begin(root.path()).is_err());
         assert!(root.path().join("letter").exists());
+    }
+
+    #[test]
+    fn a_directory_of_backups_is_refused_with_its_newest_complete_backup() {
+        let root = tempfile::tempdir().unwrap();
+        let why = |path: &Path| BackupDir::open(path).unwrap_err().to_string();
+        fs::write(root.path().join(LATEST), "").unwrap();
+        assert!(why(root.path()).contains("were moved away"));
+        let [old, new] = ["1Z", "3Z"].map(|chain| root.path().join(chain));
+        for incomplete in [old.join("3-3Z"), new.join("3-5Z"), root.path().join("6Z")] {
+            fs::create_dir_all(incomplete).unwrap();
+        }
+        for complete in ["1Z/1-1Z", "1Z/2-2Z", "3Z/1-3Z", "3Z/2-4Z", "unfinished"] {
+            make(&root.path().join(complete));
+        }
+        assert!(why(root.path()).ends_with("3Z/2-4Z"));
+        assert!(why(&old).ends_with("1Z/2-2Z"));
     }
 
     #[test]

@@ -26,7 +26,7 @@ mod times;
 
 pub use alignment::{Clocks, Tail, common_time, is_still_raised};
 pub use chain::Chain;
-pub use directory::{BackupDir, FileRef, NewBackup};
+pub use directory::{BackupDir, FileRef, LATEST, NewBackup};
 pub use manifest::{Manifest, SavedNamespace, SavedShard, time_text};
 pub use parts::{FileEnd, PartReader, PartWriter};
 pub use previous::Previous;

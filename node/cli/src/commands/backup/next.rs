@@ -12,7 +12,7 @@
 
 use super::create::{Backup, BackupFlags};
 use super::reading::cannot_write;
-use crate::backup::{Manifest, NewBackup, Previous};
+use crate::backup::{LATEST, Manifest, NewBackup, Previous};
 use crate::commands::exit::{CommandError, CommandResult};
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, DirBuilder, File};
@@ -20,7 +20,6 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-const LATEST: &str = "latest.json";
 const UNFINISHED: &str = "unfinished";
 /// The number of earlier chains that a manifest lists.
 const CHAINS_MAX: usize = 100;
