@@ -212,7 +212,8 @@ async fn check_empty(cluster: &Cluster) -> Result<(), CommandError> {
     }
     let sample = names.iter().take(3).copied().collect::<Vec<_>>().join(", ");
     let what = format!(
-        "the cluster has data, namespace {sample}{}; restore one namespace with --only, or restore into a new cluster",
+        "the cluster has data, namespace {sample}{}; restore one namespace with --only, or restore into a new cluster. \
+         Restored namespaces appear only when all are complete, so if an interrupted run of this command has created them, that run has finished",
         if names.len() > 3 { " and others" } else { "" }
     );
     Err(CommandError::new(Exit::Failed, what, "", ""))

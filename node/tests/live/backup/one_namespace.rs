@@ -119,6 +119,7 @@ async fn a_namespace_is_restored_beside_others_with_more_shards() {
     let line = format!("{restore} --as copy --shards 6 --copies 3 --until {time} -o json");
     let report: Value = serde_json::from_str(&succeed(&endpoints, &line).await).unwrap();
     assert_eq!(report["objects"], good.len());
+    fail(&endpoints, &line, "that run has finished").await;
     stop.store(true, Relaxed);
     assert!(loading.await.unwrap() > 0);
     wait_healthy(&client, 3, START_TIMEOUT).await.unwrap();

@@ -303,7 +303,11 @@ async fn begin_error(cluster: &Cluster, name: &str, error: &Error) -> CommandErr
         .failure()
         .is_some_and(|it| it.reason == Reason::AlreadyExists)
     {
-        failure.todo = "choose another name with --as, or delete the namespace first".to_string();
+        // The tables do not record which restore has created a namespace.
+        failure.todo = "a restored namespace appears only when it is complete. So if an interrupted run of this command began \
+            while the name was free, and no other command has taken the name, that run has finished, and nothing remains to be done. \
+            Otherwise choose another name with --as, or delete the namespace first"
+            .to_string();
     }
     match error.class() == Class::Refused && is_pending(cluster, name).await {
         true => with_advice(name, failure),
