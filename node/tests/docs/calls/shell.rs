@@ -8,6 +8,9 @@ use std::str::Chars;
 /// The stand-in for the output of a command substitution. The value is also a valid client id.
 pub const PRINTED: &str = "01a20480-5567-7b5f-89b8-fa73fbb9dc77";
 
+/// Example values for the variables that a page sets in a loop, or in an earlier code block.
+const VARIABLES: [(&str, &str); 2] = [("shard", "0"), ("until", "2027-02-02T14:30:00Z")];
+
 pub struct Command {
     /// The zero-based line in the script.
     pub line: usize,
@@ -19,7 +22,9 @@ pub fn commands(script: &str) -> Vec<Command> {
     let mut shell = Shell {
         rest: script.chars().peekable(),
         line: 0,
-        variables: BTreeMap::new(),
+        variables: VARIABLES
+            .map(|(name, value)| (name.into(), value.into()))
+            .into(),
         documents: Vec::new(),
         found: Vec::new(),
     };
