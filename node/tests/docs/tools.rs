@@ -22,6 +22,7 @@ const SYSTEM_TOOLS: &[&str] = &[
     "flock",
     "grep",
     "grpcurl",
+    "jq",
     "kill",
     "kubectl",
     "mkdir",
@@ -99,6 +100,7 @@ impl Tools {
                 _ => Some("there is no such script".to_string()),
             },
             "cargo" => self.cargo_problem(rest),
+            "for" | "while" | "do" | "break" | "done" => None,
             known if OURS.contains(&known) || SYSTEM_TOOLS.contains(&known) => None,
             _ => Some(
                 "unknown command; a block that is not shell must name its language".to_string(),
