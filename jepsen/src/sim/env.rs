@@ -6,7 +6,6 @@ use super::faults::{Moment, Trigger};
 use super::growth::GrowthCounts;
 use super::network::{Endpoint, Network};
 use super::releases::Releases;
-use super::sites::Sites;
 use super::trace::Trace;
 use super::transactions::Transactions;
 use super::world::World;
@@ -72,8 +71,6 @@ pub struct Env {
     pub with_objects: u64,
     /// Conflicts written to some disk, the newest last. Clients resolve them as an operator would.
     pub conflicts: VecDeque<KnownConflict>,
-    /// Set in worlds in which primaries follow their writers between sites.
-    pub sites: Option<Sites>,
     /// Set in worlds in which members report the feature level of their release.
     pub releases: Option<Releases>,
     /// The shard that has subscribers.
@@ -136,7 +133,6 @@ impl Env {
             operations: 0,
             with_objects: 0,
             conflicts: VecDeque::new(),
-            sites: Sites::draw(seed),
             releases,
             distribution: None,
             former_node: None,
@@ -267,6 +263,11 @@ impl Env {
             self.note(format_args!("VIOLATION {violation}"));
             self.violation.get_or_insert(violation);
         }
+    }
+
+    /// Records a violation that the simulator itself has found.
+    pub fn fail(&mut self, invariant: &'static str, what: String) {
+        self.check(Err(Violation { invariant, what }));
     }
 
     /// Returns the replica id of the process that last registered on the host.

@@ -1,8 +1,8 @@
 //! The simulated cluster: the real replicas, tables and controllers under virtual time, on modelled disks and a
 //! modelled network.
 //!
-//! - `world` draws a run's parameters from the seed, `setup` builds the initial cluster, `simulation` runs it, and
-//!   `seeds` runs many seeds.
+//! - `world` and `tuning` draw a run's parameters from the seed, `setup` builds the initial cluster, `simulation` runs
+//!   it, and `seeds` runs many seeds.
 //! - `node`, `managers` and `client` are the simulated counterparts of the real processes.
 //! - `workload` generates the clients' requests, and `programs` models other programs that use the cluster.
 //! - `network`, `node/disk.rs`, `faults`, `permanent_fault`, `stop` and `recovery` inject faults.
@@ -43,6 +43,7 @@ mod stop;
 mod timeout;
 mod trace;
 mod transactions;
+mod tuning;
 mod upgrade;
 mod workload;
 mod world;

@@ -21,6 +21,33 @@ const RECOVERY_US: u64 = 10 * SECOND_US;
 /// The added latency between nodes, which makes locks last long enough for few requests to overlap.
 const LATENCY_US: u64 = 10_000;
 
+#[derive(Clone, Copy, Debug)]
+pub enum Trial {
+    /// The link between the primaries of the first two shards breaks, in one direction or in both.
+    BrokenLink {
+        forward: bool,
+        backward: bool,
+    },
+    SilentShard,
+    BusyOffer,
+    Overload,
+}
+
+impl Trial {
+    pub fn of(seed: u64) -> Option<Trial> {
+        match seed % 32 {
+            0 | 12 | 24 => Some(Trial::BrokenLink {
+                forward: !seed.is_multiple_of(3),
+                backward: seed % 3 != 1,
+            }),
+            4 | 16 | 28 => Some(Trial::SilentShard),
+            8 => Some(Trial::BusyOffer),
+            20 => Some(Trial::Overload),
+            _ => None,
+        }
+    }
+}
+
 /// The requests of a trial.
 #[derive(Debug, Default)]
 pub struct TrialCalls {
@@ -57,15 +84,23 @@ fn if_absent(key: &Bytes, absent: bool) -> Vec<Precondition> {
 }
 
 impl Simulation {
-    /// Runs the seed's trial, and returns whether it has one.
+    /// Runs the world's trial, and returns whether it has one.
     pub(super) fn run_progress_trial(&mut self) -> Result<bool, String> {
         // Some worlds have memory for only one or two requests in a shard.
         let has_memory = self.env.world.cluster.steps.pending_bytes >= 1 << 20;
-        let result = match self.env.seed % 32 {
-            0 | 12 | 24 => self.try_broken_link(),
-            4 | 16 | 28 if has_memory => self.try_silent_shard(),
-            8 => self.try_busy_offer(),
-            20 if has_memory => self.try_overload(),
+        let result = match self
+            .env
+            .world
+            .tuning
+            .trial
+            .filter(|_| self.layout.shards > 1)
+        {
+            Some(Trial::BrokenLink { forward, backward }) => {
+                self.try_broken_link([forward, backward])
+            }
+            Some(Trial::SilentShard) if has_memory => self.try_silent_shard(),
+            Some(Trial::BusyOffer) => self.try_busy_offer(),
+            Some(Trial::Overload) if has_memory => self.try_overload(),
             _ => return Ok(false),
         };
         self.env.network.heal();
@@ -74,7 +109,7 @@ impl Simulation {
     }
 
     /// A transfer works soon after the link between two primaries breaks, if both shards still take writes.
-    fn try_broken_link(&mut self) -> Result<(), String> {
+    fn try_broken_link(&mut self, is_broken: [bool; 2]) -> Result<(), String> {
         let (Some(one), Some(other)) = (self.primary_endpoint(0), self.primary_endpoint(1)) else {
             return Ok(());
         };
@@ -82,8 +117,8 @@ impl Simulation {
             return Ok(());
         }
         self.env.note(format_args!("TRIAL broken link"));
-        let directions = [(one, other), (other, one)].into_iter().zip(0..);
-        for ((from, to), _) in directions.filter(|it| it.1 != self.env.seed % 3) {
+        let directions = [(one, other), (other, one)].into_iter().zip(is_broken);
+        for ((from, to), _) in directions.filter(|(_, is_broken)| *is_broken) {
             self.env.network.disconnect(from, to);
         }
         let ops = [0, 1].map(|shard| add(&self.key("linked", shard), false));

@@ -2,9 +2,7 @@
 
 use super::sites::Sites;
 use crate::rng::{Purpose, SeededRng};
-use understudy_protocol::policy::{
-    CompactionRule, ConflictPolicy, DedupRetention, LogHold, ReplicationFormat,
-};
+use understudy_protocol::policy::{ConflictPolicy, DedupRetention, ReplicationFormat};
 use understudy_protocol::shard::Steps;
 use understudy_protocol::tables::{Command, NamespaceSettings, ReplicationMode, SettingsChange};
 use understudy_protocol::time::Duration;
@@ -43,29 +41,8 @@ pub const NAMESPACES: [&str; 2] = ["first", "second"];
 pub const RECREATED: &str = "again";
 
 /// Small, so that logs are trimmed and snapshots happen.
-const LOG_BYTES: u64 = 4_000;
+pub const LOG_BYTES: u64 = 4_000;
 const LOG_AGE: Duration = Duration::from_millis(1_000);
-
-/// Returns a rule that keeps compacting all logs up to their ends, for one seed in eleven. The choice uses no random
-/// draw, so that all other seeds replay unchanged.
-pub fn compaction_rule(seed: u64) -> Option<CompactionRule> {
-    (seed % 11 == 8).then_some(CompactionRule {
-        key: b"compacted",
-        first_kept: |_, end| Some(end),
-        delay: Duration::from_millis(seed % 3 * 200),
-        outcome_delay: Duration::from_millis(seed % 3 * 200),
-        expires_outcomes_of: |client| client.0.is_multiple_of(2),
-    })
-}
-
-/// Returns the hold of a backup that is made every few seconds, for one seed in thirteen. The choice uses no random draw.
-pub fn log_hold(seed: u64, wall_ms: u64) -> Option<LogHold> {
-    (seed % 13 == 12).then_some(LogHold {
-        namespace: None,
-        since_ms: wall_ms - wall_ms % (2_000 + seed % 3 * 3_000),
-        bytes_max: seed.is_multiple_of(2).then_some(5 * LOG_BYTES),
-    })
-}
 
 impl Cluster {
     /// Draws an ordinary cluster, and the length of the fault phase in microseconds.

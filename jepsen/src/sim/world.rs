@@ -21,6 +21,7 @@ use super::setup::Cluster;
 use super::simulation::START_US;
 use super::stop::StopAll;
 use super::transactions::Transactions;
+use super::tuning::Tuning;
 use super::upgrade::Upgrade;
 use crate::rng::{Purpose, SeededRng};
 use std::fmt;
@@ -39,6 +40,7 @@ pub struct World {
     pub seed: u64,
     /// The cluster's members, shards and settings.
     pub cluster: Cluster,
+    pub tuning: Tuning,
     /// The length of the phase in which faults begin.
     pub faults_us: u64,
     /// The kinds of planned faults.
@@ -184,6 +186,7 @@ impl World {
         }
         let mut world = World {
             seed,
+            tuning: Tuning::of(seed),
             upgrade: None,
             growth: None,
             transactions,
@@ -215,6 +218,12 @@ impl World {
         if Growth::is_enabled(seed) {
             Growth::add_to(&mut world, &mut rng(Part::Growth));
         }
+        if dense || world.has_one_namespace() {
+            world.tuning.distribution = None;
+        }
+        if world.transactions.is_none() || world.rest.is_some() {
+            world.tuning.trial = None;
+        }
         world
     }
 
@@ -231,7 +240,8 @@ impl World {
 
     /// Returns whether the world's description contains all of these strings.
     pub fn mentions(&self, words: &[String]) -> bool {
-        words.iter().all(|word| self.to_string().contains(word))
+        let description = || format!("{:?}\n{self}", self.tuning);
+        words.iter().all(|word| description().contains(word))
     }
 
     /// Returns whether a situation depends on rules that release 558b942 lacks.

@@ -8,6 +8,7 @@ pub use mutants::Mutants;
 use super::growth::{self, Growth, GrowthCounts};
 use super::seeds::{self, COVERAGE_SEEDS_MIN, Options, Summary};
 use super::transactions::{self, FIRST_SEED, Transactions};
+use super::world::World;
 use super::{Future, SeedResult, TraceMode};
 use crate::{duration, say};
 use anyhow::Context;
@@ -246,6 +247,7 @@ impl Replay {
     pub fn run(&self) -> anyhow::Result<u8> {
         choose_mutant(self.mutant.as_deref())?;
         seeds::catch_panics();
+        say!("{:?}", World::draw(self.seed).tuning);
         let report = seeds::run_future(self.seed, self.future, TraceMode::Print);
         if let Some(path) = &self.history {
             std::fs::write(path, report.history.to_json_lines())?;

@@ -16,7 +16,6 @@ use crate::sim::env::{Env, wall_ms};
 use crate::sim::event::{CallResult, Event, Packet, Wake};
 use crate::sim::history::{EventKind, History, Line};
 use crate::sim::network::Endpoint;
-use crate::sim::setup::compaction_rule;
 use crate::sim::workload::{LastWrite, Level, MixedWorkload, Step};
 use crate::sim::world::World;
 use outcome_query::{OutcomeQuery, QUERY_PERMILLE};
@@ -486,7 +485,10 @@ impl Client {
         if expired || stop {
             let may_have_run = task.may_have_run;
             // Under a shared id, or with compactions, an outcome can expire before its response arrives.
-            let is_compacted = compaction_rule(env.seed)
+            let is_compacted = env
+                .world
+                .tuning
+                .compaction_rule()
                 .is_some_and(|rule| (rule.expires_outcomes_of)(self.id))
                 && failure
                     .as_ref()

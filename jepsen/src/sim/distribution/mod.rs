@@ -99,10 +99,12 @@ pub enum DistributionEvent {
     },
 }
 
-/// Returns whether the seed's world has a distribution. This uses no random draw, so that recorded seeds replay
-/// unchanged.
-pub fn is_enabled(seed: u64) -> bool {
-    seed % 6 >= 4
+/// The way in which updates reach the subscribers.
+#[derive(Clone, Copy, Debug)]
+pub enum Topology {
+    Direct,
+    /// Through a chain of relays.
+    Relayed,
 }
 
 /// Returns the operator's command that creates the namespace.
@@ -120,10 +122,10 @@ pub fn command(replicas: usize, min_in_sync: u32) -> Command {
 }
 
 impl Distribution {
-    pub fn new(seed: u64, shard: ShardId, nodes: usize) -> Distribution {
-        let relays = match seed % 12 >= 10 {
-            true => RELAYS,
-            false => 0,
+    pub fn new(seed: u64, shard: ShardId, nodes: usize, topology: Topology) -> Distribution {
+        let relays = match topology {
+            Topology::Relayed => RELAYS,
+            Topology::Direct => 0,
         };
         let subscribers =
             (0..SUBSCRIBERS).map(|number| Subscriber::new(seed, number, shard, nodes, relays));

@@ -10,7 +10,7 @@ use crate::sim::env::{Clock, Env, wall_ms};
 use crate::sim::event::{Event, Packet};
 use crate::sim::network::Endpoint;
 use crate::sim::setup::NAMESPACES;
-use crate::sim::sites::Sites;
+use crate::sim::world::World;
 use former::Former;
 use raft::COMMIT_MAX_US;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -88,18 +88,12 @@ impl Manager {
 }
 
 impl Managers {
-    pub fn new(
-        seed: u64,
-        count: usize,
-        log: Vec<Envelope>,
-        queued: Vec<Command>,
-        election_timeout_max: Duration,
-    ) -> Managers {
-        let mut rng = SeededRng::new(seed, Purpose::Managers, 0);
-        let control = control_settings(seed, election_timeout_max);
+    pub fn new(world: &World, log: Vec<Envelope>, queued: Vec<Command>) -> Managers {
+        let mut rng = SeededRng::new(world.seed, Purpose::Managers, 0);
+        let control = control_settings(world);
         let apply_permille = *rng.pick(&[30, 150, 600]);
         let blank_max_us = *rng.pick(&[COMMIT_MAX_US, 150_000, 1_000_000]);
-        let members = (0..count)
+        let members = (0..world.cluster.managers)
             .map(|number| Manager {
                 number,
                 clock: Clock {
@@ -465,50 +459,26 @@ impl Managers {
     }
 }
 
-fn control_settings(seed: u64, election_timeout_max: Duration) -> ControlSettings {
-    let defaults = ControlSettings::default();
-    // In one world of four, even a brief imbalance triggers rebalancing.
-    let eager = seed % 4 == 1;
-    // In worlds with sites, primaries follow their writers within seconds instead of minutes.
-    let sites = Sites::draw(seed).is_some();
-    // Few faults outlast the default delays, so in every second world the leader reacts to broken links as early as the
-    // lease allows.
-    let for_links = |defaults: Duration| defaults.scale(seed % 2, 1);
+fn control_settings(world: &World) -> ControlSettings {
     let ms = Duration::from_millis;
-    ControlSettings {
-        election_timeout_max,
-        degraded_after: for_links(defaults.degraded_after),
-        isolation_max: for_links(defaults.isolation_max),
-        balance_after: if eager {
-            ms(600)
-        } else {
-            defaults.balance_after
-        },
-        balance_pause: if eager {
-            ms(50)
-        } else {
-            defaults.balance_pause
-        },
-        near_writers_share: if sites {
-            20
-        } else {
-            defaults.near_writers_share
-        },
-        near_writers_margin: if sites {
-            5
-        } else {
-            defaults.near_writers_margin
-        },
-        near_writers_after: if sites {
-            ms(200)
-        } else {
-            defaults.near_writers_after
-        },
-        near_writers_cooldown: if sites {
-            ms(600)
-        } else {
-            defaults.near_writers_cooldown
-        },
-        ..defaults
+    let mut settings = ControlSettings {
+        election_timeout_max: world.cluster.election_timeout_max,
+        ..ControlSettings::default()
+    };
+    if world.tuning.avoids_broken_links_early {
+        settings.degraded_after = Duration::ZERO;
+        settings.isolation_max = Duration::ZERO;
     }
+    if world.tuning.rebalances_eagerly {
+        settings.balance_after = ms(600);
+        settings.balance_pause = ms(50);
+    }
+    if world.cluster.near_writers {
+        // Primaries follow their writers within seconds instead of minutes.
+        settings.near_writers_share = 20;
+        settings.near_writers_margin = 5;
+        settings.near_writers_after = ms(200);
+        settings.near_writers_cooldown = ms(600);
+    }
+    settings
 }

@@ -243,9 +243,13 @@ impl Running {
         }
     }
 
-    pub fn add_call(&mut self, pending: PendingCall) -> Caller {
+    pub fn next_caller(&mut self) -> Caller {
         self.last_caller += 1;
-        let caller = Caller(self.last_caller);
+        Caller(self.last_caller)
+    }
+
+    pub fn add_call(&mut self, pending: PendingCall) -> Caller {
+        let caller = self.next_caller();
         self.pending_calls.insert(caller, pending);
         caller
     }
@@ -429,7 +433,7 @@ impl Running {
             platform.env.refused.push((platform.node, shard));
         }
         if let (Ok(response), Some(sites), Endpoint::Client(client)) =
-            (&response, platform.env.sites, endpoint)
+            (&response, platform.env.world.tuning.sites, endpoint)
             && !response.duplicate
         {
             let site = sites.of_client(client, platform.env.now_us());

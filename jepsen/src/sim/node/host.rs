@@ -30,8 +30,6 @@ pub struct Host {
     pub process: Option<Process>,
     /// The store and disk from before the machine was replaced.
     old: Option<(StoreId, Disk)>,
-    /// True if the machine has an agent that accepts restart requests.
-    pub agent: bool,
     /// The exit report of the last process that ended.
     last_exit: Option<ExitReport>,
     runs: u64,
@@ -42,11 +40,10 @@ pub struct Host {
     paused: u32,
     deferred: VecDeque<Event>,
     rng: SeededRng,
-    managers: usize,
 }
 
 impl Host {
-    pub fn new(seed: u64, number: usize, managers: usize) -> Host {
+    pub fn new(seed: u64, number: usize) -> Host {
         let mut rng = SeededRng::new(seed, Purpose::Hosts, number as u64);
         let clock = Clock {
             offset_us: rng.below(1_000_000_000),
@@ -60,7 +57,6 @@ impl Host {
             store: StoreId(rng.next_u128() | 1),
             process: None,
             old: None,
-            agent: SeededRng::new(seed, Purpose::Agents, 0).permille(500),
             last_exit: None,
             runs: 0,
             held_down: 0,
@@ -68,7 +64,6 @@ impl Host {
             paused: 0,
             deferred: VecDeque::new(),
             rng,
-            managers,
         }
     }
 
@@ -90,13 +85,7 @@ impl Host {
         self.has_power = true;
         let run = self.runs;
         env.note(format_args!("{} STARTS run {run}", self.endpoint()));
-        let agent = match self.agent {
-            true => format!("{}:7429", self.endpoint()),
-            false => String::new(),
-        };
-        let (number, managers, now_us) = (self.number, self.managers, env.now_us());
-        let rng = &mut self.rng;
-        let process = Process::start(number, run, self.store, managers, agent, now_us, rng);
+        let process = Process::start(self.number, run, self.store, env, &mut self.rng);
         self.process = Some(process);
         self.after(0, NodeEvent::Tick, env);
         env.trigger(Moment::Started, None, Some(self.number));

@@ -5,11 +5,10 @@
 use super::platform::Platform;
 use super::running::Running;
 use crate::rng::SeededRng;
-use crate::sim::env::wall_ms;
+use crate::sim::env::{Env, wall_ms};
 use crate::sim::event::Packet;
 use crate::sim::network::Endpoint;
 use crate::sim::releases::Releases;
-use crate::sim::sites::Sites;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{
     ClientId, Epoch, ProcessId, ReplicaId, RequestId, Revision, Sequence, ShardId, StoreId,
@@ -33,10 +32,7 @@ pub struct Process {
     node: usize,
     store: StoreId,
     launch: LaunchId,
-    /// The address of the machine's agent, or empty if there is none.
-    agent: String,
     registration: RequestId,
-    managers: usize,
     /// The manager that gets the next request.
     target: usize,
     next_poll_us: u64,
@@ -62,28 +58,18 @@ impl State {
 }
 
 impl Process {
-    pub fn start(
-        node: usize,
-        run: u64,
-        store: StoreId,
-        managers: usize,
-        agent: String,
-        now_us: u64,
-        rng: &mut SeededRng,
-    ) -> Process {
-        let client = ClientId::from_parts(wall_ms(now_us), rng.next_u128() >> 54);
+    pub fn start(node: usize, run: u64, store: StoreId, env: &Env, rng: &mut SeededRng) -> Process {
+        let client = ClientId::from_parts(wall_ms(env.now_us()), rng.next_u128() >> 54);
         Process {
             run,
             node,
             store,
             launch: LaunchId(format!("n{}-{run}", node + 1)),
-            agent,
             registration: RequestId {
                 client,
                 sequence: Sequence(run),
             },
-            managers,
-            target: rng.index(managers),
+            target: rng.index(env.world.cluster.managers),
             next_poll_us: 0,
             state: State::Registering,
             row_revision: None,
@@ -238,8 +224,7 @@ impl Process {
         }
         let packet = match &self.state {
             State::Registering => {
-                let registration = self.registration(platform.env.sites, platform.env.releases);
-                let command = Command::RegisterNode(registration);
+                let command = Command::RegisterNode(self.registration(platform.env));
                 Packet::Propose {
                     id: self.registration,
                     command,
@@ -252,19 +237,25 @@ impl Process {
         };
         self.next_poll_us = platform.env.now_us() + POLL_US;
         platform.send(Endpoint::Manager(self.target), packet);
-        self.target = (self.target + 1) % self.managers;
+        self.target = (self.target + 1) % platform.env.world.cluster.managers;
     }
 
-    fn registration(&self, sites: Option<Sites>, releases: Option<Releases>) -> Registration {
+    fn registration(&self, env: &Env) -> Registration {
+        let tuning = &env.world.tuning;
+        let agent = tuning
+            .has_agents
+            .then(|| format!("n{}:7429", self.node + 1));
         Registration {
             name: format!("n{}", self.node + 1),
             store: self.store,
             launch: self.launch.clone(),
             boot: BootId("boot".to_string()),
-            agent: self.agent.clone(),
+            agent: agent.unwrap_or_default(),
             capacity: 1,
-            site: sites.map_or_else(String::new, |sites| sites.of_node(self.node)),
-            knows: self.feature_level(releases),
+            site: tuning
+                .sites
+                .map_or_else(String::new, |it| it.of_node(self.node)),
+            knows: self.feature_level(env.releases),
             revision: self.row_revision,
             ..Registration::default()
         }
@@ -346,7 +337,7 @@ impl Process {
             .note(format_args!("n{} is {id}", self.node + 1));
         platform.env.hosts.insert(id.node, self.node);
         platform.env.registered.insert(self.node, id.copy());
-        let mut running = Running::new(id, self.managers, platform);
+        let mut running = Running::new(id, platform);
         running.control.set_feature_level(level);
         for shard in platform.disk.store.shards().unwrap_or_default() {
             running.open(shard, platform);

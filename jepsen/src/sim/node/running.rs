@@ -8,13 +8,13 @@ use super::grants::WitnessGrants;
 use super::leave::Shutdown;
 use super::links::Links;
 use super::platform::Platform;
-use super::scrub::{PAGE_BYTES, Scrubs};
+use super::scrub::Scrubs;
 use super::start_check::check_at_start;
 use crate::sim::env::Env;
 use crate::sim::event::Packet;
 use crate::sim::faults::Moment;
 use crate::sim::network::Endpoint;
-use crate::sim::setup::{Cluster, compaction_rule};
+use crate::sim::setup::Cluster;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{ClientId, Epoch, ProcessId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
@@ -23,7 +23,7 @@ use understudy_protocol::control::{Arrival, HeartbeatFollowUp, NodeControl};
 use understudy_protocol::pace::SnapshotPace;
 use understudy_protocol::replicas::Replicas;
 use understudy_protocol::shard::Settings;
-use understudy_protocol::shard::effect::{self, Caller, Input};
+use understudy_protocol::shard::effect::{Caller, Input};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::store::StoreError;
 use understudy_protocol::tables::ShardRow;
@@ -61,8 +61,10 @@ pub struct Running {
 }
 
 impl Running {
-    pub fn new(id: ProcessId, managers: usize, platform: &Platform) -> Running {
-        let (env, managers) = (&platform.env, (0..managers).map(Env::manager_id));
+    pub fn new(id: ProcessId, platform: &Platform) -> Running {
+        let (env, tuning) = (&platform.env, &platform.env.world.tuning);
+        let managers = (0..env.world.cluster.managers).map(Env::manager_id);
+        let pace = SnapshotPace::new(tuning.snapshot_bytes_per_second, platform.now());
         Running {
             id,
             control: NodeControl::new(id, managers.collect(), INTERVAL).with_link_reports(),
@@ -74,12 +76,12 @@ impl Running {
                 conflict_policies: env.policies.clone(),
                 replication_formats: env.replication_formats.clone(),
                 distributions: env.distribution.into_iter().collect(),
-                compaction_rule: compaction_rule(env.seed),
+                compaction_rule: tuning.compaction_rule(),
                 layout: env.world.transactions.map(|it| it.layout),
                 transactions: env.world.transactions.is_some(),
                 ..KnownClients::default()
             },
-            links: Links::new(snapshot_pace(env.seed, platform.now())),
+            links: Links::new(pace),
             latest_revision: Revision::ZERO,
             pending_calls: BTreeMap::new(),
             last_caller: 0,
@@ -87,7 +89,7 @@ impl Running {
             grants: WitnessGrants::default(),
             failed: false,
             began_us: env.now_us(),
-            scrubs: Scrubs::new(env.seed),
+            scrubs: Scrubs::default(),
             serving: BTreeMap::new(),
             committed_with: BTreeMap::new(),
             damage: Damage::default(),
@@ -110,6 +112,10 @@ impl Running {
             .is_some_and(|it| it.primary_epoch() == Some(epoch) && it.has_witness_lease(now));
         let leased = witnessed || self.control.holds(shard, epoch, now);
         leased && !self.control.is_retired()
+    }
+
+    pub(super) fn shards(&self) -> Vec<ShardId> {
+        self.copies.iter().map(|(shard, _)| shard).collect()
     }
 
     pub fn open(&mut self, shard: ShardId, platform: &mut Platform) {
@@ -145,31 +151,14 @@ impl Running {
         self.links.advance(platform);
         self.copies.set_interval(self.control.interval());
         let mut ticked = self.copies.take_due(platform.now());
-        if platform.env.seed % 8 == 5 {
-            // In these worlds, replicas that did not ask for a tick get one too, which must have no effect.
-            ticked = self.copies.iter().map(|(shard, _)| shard).collect();
+        if platform.env.world.tuning.ticks_all_replicas {
+            ticked = self.shards();
         }
         for shard in ticked {
             self.step(shard, Input::Tick, platform);
         }
-        let primaries: Vec<ShardId> = self.copies.iter().map(|(shard, _)| shard).collect();
-        let primaries = primaries
-            .into_iter()
-            .filter(|s| self.copies.claim(*s).is_some());
-        if let Some((shard, after)) = self.scrubs.next(&primaries.collect::<Vec<_>>()) {
-            self.last_caller += 1;
-            let caller = Caller(self.last_caller);
-            self.scrubs.on_begun(caller, shard);
-            let deadline = platform.now() + INTERVAL.scale(10, 1);
-            let bytes_max = PAGE_BYTES;
-            let input = Input::Scrub(effect::ScrubPage {
-                primary_wins: false,
-                caller,
-                after,
-                bytes_max,
-                deadline,
-            });
-            self.step(shard, input, platform);
+        if platform.env.world.tuning.scrubs {
+            self.scrub(platform);
         }
         self.raise_clocks(platform);
         self.reopen_failed(platform);
@@ -424,12 +413,6 @@ impl Running {
         }
         replaced
     }
-}
-
-/// Throttles snapshots in every fifth world.
-fn snapshot_pace(seed: u64, now: Instant) -> SnapshotPace {
-    let bytes_per_second = if seed % 5 == 2 { 20_000 } else { 0 };
-    SnapshotPace::new(bytes_per_second, now)
 }
 
 fn settings(cluster: &Cluster) -> Settings {

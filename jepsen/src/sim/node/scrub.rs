@@ -1,82 +1,75 @@
 //! Runs the scrub, which compares replicas with their primary page by page. Simulated disks never alter an object, so
 //! any difference that a primary reports is a false alarm, whatever else is happening.
 
+use super::platform::Platform;
+use super::running::{INTERVAL, Running};
+use crate::sim::env::Env;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use understudy_proto::ShardId;
 use understudy_proto::failure::Failure;
-use understudy_protocol::invariants::{Checked, Violation};
-use understudy_protocol::shard::effect::Caller;
+use understudy_protocol::shard::effect::{Caller, Input, ScrubPage};
 use understudy_protocol::shard::{ScrubbedPage, ScrubbedReplica};
 
 /// Small, so that few objects make several pages.
-pub const PAGE_BYTES: usize = 256;
+const PAGE_BYTES: usize = 256;
 /// A process scrubs one page every `PAGE_TICKS` ticks.
 const PAGE_TICKS: u64 = 8;
 
 /// The scrub progress of one process.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Scrubs {
-    enabled: bool,
     ticks: u64,
     /// The key after which each shard's next page begins. Without an entry, the page begins at the first key.
     after: BTreeMap<ShardId, Bytes>,
     in_flight: BTreeMap<Caller, ShardId>,
 }
 
-impl Scrubs {
-    /// Enables the scrub in one of three worlds.
-    pub fn new(seed: u64) -> Scrubs {
-        Scrubs {
-            enabled: seed % 3 == 1,
-            ticks: 0,
-            after: BTreeMap::new(),
-            in_flight: BTreeMap::new(),
+impl Running {
+    /// Scrubs the next page of a shard whose primary is here, if a page is due. The shards take turns.
+    pub(super) fn scrub(&mut self, platform: &mut Platform) {
+        self.scrubs.ticks += 1;
+        let mut shards = self.shards();
+        shards.retain(|shard| self.copies.claim(*shard).is_some());
+        if shards.is_empty() || !self.scrubs.ticks.is_multiple_of(PAGE_TICKS) {
+            return;
         }
+        let shard = shards[(self.scrubs.ticks / PAGE_TICKS) as usize % shards.len()];
+        let caller = self.next_caller();
+        self.scrubs.in_flight.insert(caller, shard);
+        let page = ScrubPage {
+            primary_wins: false,
+            caller,
+            after: self.scrubs.after.get(&shard).cloned(),
+            bytes_max: PAGE_BYTES,
+            deadline: platform.now() + INTERVAL.scale(10, 1),
+        };
+        self.step(shard, Input::Scrub(page), platform);
     }
 
-    /// Returns the shard and start key of the next page, if one is due. `claimed` lists the shards whose primary is
-    /// here.
-    pub fn next(&mut self, claimed: &[ShardId]) -> Option<(ShardId, Option<Bytes>)> {
-        self.ticks += 1;
-        if !self.enabled || claimed.is_empty() || !self.ticks.is_multiple_of(PAGE_TICKS) {
-            return None;
-        }
-        let index = (self.ticks / PAGE_TICKS) as usize % claimed.len();
-        let shard = claimed[index];
-        Some((shard, self.after.get(&shard).cloned()))
-    }
-
-    pub fn on_begun(&mut self, caller: Caller, shard: ShardId) {
-        self.in_flight.insert(caller, shard);
-    }
-
-    /// Checks a page's result, and returns the number of replicas that matched the primary.
-    pub fn on_response(
+    /// Checks a page's result, and counts the replicas that matched the primary.
+    pub(super) fn on_scrubbed(
         &mut self,
         caller: Caller,
         response: Result<ScrubbedPage, Failure>,
-    ) -> (Checked, u64) {
-        let (Some(shard), Ok(page)) = (self.in_flight.remove(&caller), response) else {
-            return (Ok(()), 0);
+        env: &mut Env,
+    ) {
+        let (Some(shard), Ok(page)) = (self.scrubs.in_flight.remove(&caller), response) else {
+            return;
         };
-        match &page.next {
-            Some(key) => self.after.insert(shard, key.clone()),
-            None => self.after.remove(&shard),
+        match page.next {
+            Some(key) => self.scrubs.after.insert(shard, key),
+            None => self.scrubs.after.remove(&shard),
         };
-        let differs = |result: &ScrubbedReplica| matches!(result, ScrubbedReplica::Differs { .. });
-        if page.copies.values().any(differs) {
-            let what = format!(
-                "shard {shard}: a scrub found what is not there: {:?}",
-                page.copies
-            );
-            let invariant = "SCRUB";
-            return (Err(Violation { invariant, what }), 0);
-        }
-        let same = page
-            .copies
+        let results = page.copies;
+        if results
             .values()
-            .filter(|result| **result == ScrubbedReplica::Same);
-        (Ok(()), same.count() as u64)
+            .any(|it| matches!(it, ScrubbedReplica::Differs { .. }))
+        {
+            let what = format!("shard {shard}: a scrub found what is not there: {results:?}");
+            return env.fail("SCRUB", what);
+        }
+        let same = results.values().filter(|it| **it == ScrubbedReplica::Same);
+        env.pages_matched += same.count() as u64;
     }
 }

@@ -3,7 +3,6 @@
 use super::platform::{Leases, Platform, context};
 use super::running::{INTERVAL, Running};
 use crate::sim::faults::Moment;
-use crate::sim::setup::log_hold;
 use understudy_proto::{Epoch, LogPosition, ShardId};
 use understudy_protocol::control::message::AssignmentRequest;
 use understudy_protocol::invariants::{Commit, Violation};
@@ -51,7 +50,8 @@ impl Running {
             .disk
             .store
             .fail_reads(self.damage.read_error(shard));
-        self.clients.log_holds = Vec::from_iter(log_hold(platform.env.seed, platform.wall_ms()));
+        let log_hold = platform.env.world.tuning.log_hold(platform.wall_ms());
+        self.clients.log_holds = Vec::from_iter(log_hold);
         let leases = Leases(&self.control);
         let context = context(platform, &leases, &self.clients, &self.links);
         let mut out = StepOutput::default();
@@ -219,9 +219,7 @@ impl Running {
                 what: format!("shard {shard}: {} at {position}: {what:?}", self.id),
             })),
             Effect::Scrubbed { caller, response } => {
-                let (checked, same) = self.scrubs.on_response(caller, response);
-                platform.env.pages_matched += same;
-                platform.env.check(checked);
+                self.on_scrubbed(caller, response, platform.env)
             }
             Effect::Broken(error) => {
                 let checked = self.damage.check_broken(self.id, shard, &error);

@@ -61,8 +61,7 @@ impl Simulation {
             // `Found` founds the cluster, which gives the cluster its id.
             setup.insert(0, Command::Found { cluster });
         }
-        let has_distribution = distribution::is_enabled(seed) && !is_single;
-        let distribution = (has_distribution && !env.world.dense).then(|| {
+        let distribution = env.world.tuning.distribution.map(|topology| {
             // The distribution's shard comes after all others.
             let shard = ShardId(layout.first_shard.0 + u64::from(shards));
             env.distribution = Some(shard);
@@ -75,7 +74,7 @@ impl Simulation {
                 plan.faults.extend(faults);
                 plan.faults.sort_by_key(|fault| fault.at_us);
             }
-            Distribution::new(seed, shard, nodes)
+            Distribution::new(seed, shard, nodes, topology)
         });
         if let Some(expiry) = env.world.expiry.as_ref().filter(|_| plan.faults.len() > 1) {
             plan.faults.extend(expiry.faults(shards));
@@ -107,15 +106,12 @@ impl Simulation {
             // The namespace is created before the leader could raise the level.
             initial_log.extend(log_at_level(FeatureLevel::KNOWN, false));
         }
-        let election_timeout_max = cluster.election_timeout_max;
         let clients = (0..cluster.clients).map(|number| Client::new(&env.world, number, layout));
         Simulation {
             clients: clients.collect(),
+            managers: Managers::new(&env.world, initial_log, setup),
             env,
-            hosts: (0..nodes)
-                .map(|number| Host::new(seed, number, managers))
-                .collect(),
-            managers: Managers::new(seed, managers, initial_log, setup, election_timeout_max),
+            hosts: (0..nodes).map(|number| Host::new(seed, number)).collect(),
             history: History::default(),
             plan,
             undos: BTreeMap::new(),

@@ -208,11 +208,7 @@ impl Simulation {
         if let Some(rest) = self.env.world.rest.clone().filter(|_| !self.is_over()) {
             self.run_idle(&rest);
         }
-        if self.layout.has_transactions
-            && self.layout.shards > 1
-            && self.env.world.rest.is_none()
-            && self.run_progress_trial()?
-        {
+        if self.run_progress_trial()? {
             self.converge(false)?;
         }
         if self.env.violation.is_none() {
