@@ -8,6 +8,7 @@ use super::event::{Event, Packet};
 use super::network::Endpoint;
 use super::simulation::Simulation;
 use understudy_protocol::control::message::ExitReport;
+use understudy_protocol::tables::LaunchId;
 
 /// The maximum number of repeats of an exit report.
 const REPEATS_MAX: u64 = 5;
@@ -26,14 +27,7 @@ impl Simulation {
         }
         let delay = self.agent_rng.between(100, 20_000);
         let repeats = self.agent_rng.below(REPEATS_MAX + 1) as u32;
-        self.env.after(
-            delay,
-            Event::AgentReports {
-                node,
-                report,
-                more: repeats,
-            },
-        );
+        self.report_exit_after(delay, node, report, repeats);
     }
 
     /// Repeats the previous process's exit report at the worst time: its successor is paused or cannot write to disk,
@@ -42,16 +36,13 @@ impl Simulation {
         let is_repeated = always || self.agent_rng.permille(REPEAT_ON_STALL_PERMILLE);
         let delay = self.agent_rng.between(100, 50_000);
         if let Some(report) = self.hosts[node].exit_report().filter(|_| is_repeated) {
-            let repeats = 1;
-            self.env.after(
-                delay,
-                Event::AgentReports {
-                    node,
-                    report,
-                    more: repeats,
-                },
-            );
+            self.report_exit_after(delay, node, report, 1);
         }
+    }
+
+    fn report_exit_after(&mut self, delay_us: u64, node: usize, report: ExitReport, more: u32) {
+        let event = Event::AgentReports { node, report, more };
+        self.env.after(delay_us, event);
     }
 
     pub(super) fn send_exit_report(&mut self, node: usize, report: ExitReport, repeats: u32) {
@@ -60,7 +51,7 @@ impl Simulation {
             .managers
             .leader()
             .filter(|_| self.agent_rng.permille(700));
-        let to = self.managers.endpoint_of(leader.unwrap_or(random));
+        let to = Endpoint::Manager(leader.unwrap_or(random));
         let packet = Packet::Exit(report.clone());
         self.env.send(Endpoint::Node(node), to, packet);
         if repeats > 0 {
@@ -68,24 +59,13 @@ impl Simulation {
             let delay = self
                 .agent_rng
                 .between(1_000, if soon { 200_000 } else { 4_000_000 });
-            let repeats = repeats - 1;
-            self.env.after(
-                delay,
-                Event::AgentReports {
-                    node,
-                    report,
-                    more: repeats,
-                },
-            );
+            self.report_exit_after(delay, node, report, repeats - 1);
         }
     }
 
     /// Handles the leader's restart request. Only the process with that launch id is killed, and the new one starts
     /// once no fault holds it down.
-    pub(super) fn on_restart_request(&mut self, node: usize, packet: Packet) {
-        let Packet::Restart(launch) = packet else {
-            return;
-        };
+    pub(super) fn on_restart_request(&mut self, node: usize, launch: LaunchId) {
         let host = &mut self.hosts[node];
         let running = host.process.as_ref();
         if running.is_some_and(|process| *process.launch() != launch) {

@@ -1,11 +1,12 @@
 //! The state that all parts of the simulation share: the event queue and clock (in microseconds), the network, the
 //! trace and the invariant checks.
 
-use super::event::{Event, Packet};
+use super::event::{Event, Packet, Wake};
 use super::faults::{Moment, Trigger};
 use super::growth::GrowthCounts;
 use super::network::{Endpoint, Network};
 use super::releases::Releases;
+use super::seed_report::Statistics;
 use super::trace::Trace;
 use super::transactions::Transactions;
 use super::world::World;
@@ -40,8 +41,6 @@ pub struct Env {
     pub clock_was_set: bool,
     /// The first violation found.
     pub violation: Option<Violation>,
-    /// The number of replicas that failed because their data contradicted the log or a read failed.
-    pub failed_replicas: u64,
     /// The host index of each node id.
     pub hosts: BTreeMap<NodeId, usize>,
     /// The node and store ids that last registered on each host.
@@ -54,21 +53,12 @@ pub struct Env {
     pub tick_factor: u64,
     /// The nodes and shards that refused a write for lack of a lease during the current event.
     pub refused: Vec<(usize, ShardId)>,
-    /// The number of promotions that the operator forced.
-    pub forced: u64,
-    /// The number of times that a shard changed its mode.
-    pub mode_changes: u64,
-    /// The number of requests of which a client learned that they never run.
-    pub never_ran: u64,
-    /// The number of scrubbed pages in which a replica matched its primary.
-    pub pages_matched: u64,
+    /// The counts so far, except those that `invariants` keeps.
+    pub statistics: Statistics,
     /// Each shard's policy for orphans.
     pub policies: BTreeMap<ShardId, ConflictPolicy>,
     /// Each shard's replication format.
     pub replication_formats: BTreeMap<ShardId, ReplicationFormat>,
-    /// The numbers of records sent as operations, and sent with the resulting objects.
-    pub operations: u64,
-    pub with_objects: u64,
     /// Conflicts written to some disk, the newest last. Clients resolve them as an operator would.
     pub conflicts: VecDeque<KnownConflict>,
     /// Set in worlds in which members report the feature level of their release.
@@ -117,21 +107,15 @@ impl Env {
             invariants,
             clock_was_set: false,
             violation: None,
-            failed_replicas: 0,
             hosts: BTreeMap::new(),
             registered: BTreeMap::new(),
             triggers: Vec::new(),
             near_miss_us: None,
             tick_factor: 1,
             refused: Vec::new(),
-            forced: 0,
-            mode_changes: 0,
-            never_ran: 0,
-            pages_matched: 0,
+            statistics: Statistics::default(),
             policies: BTreeMap::new(),
             replication_formats: BTreeMap::new(),
-            operations: 0,
-            with_objects: 0,
             conflicts: VecDeque::new(),
             releases,
             distribution: None,
@@ -191,8 +175,8 @@ impl Env {
         for record in &records.records {
             match record {
                 SentRecord::Record(_) => {}
-                SentRecord::Operation(_) => self.operations += 1,
-                SentRecord::WithObjects(..) => self.with_objects += 1,
+                SentRecord::Operation(_) => self.statistics.operations += 1,
+                SentRecord::WithObjects(..) => self.statistics.with_objects += 1,
             }
         }
     }
@@ -216,11 +200,14 @@ impl Env {
         self.queue.after(delay_us, event);
     }
 
+    pub fn wake_client(&mut self, delay_us: u64, client: usize, wake: Wake) {
+        self.after(delay_us, Event::Client { client, wake });
+    }
+
     /// Removes the next event and advances the clock to its time.
     pub fn pop(&mut self) -> Option<Event> {
         let event = self.queue.pop();
         self.invariants.set_time(self.queue.now());
-
         event
     }
 
@@ -275,11 +262,16 @@ impl Env {
         self.registered.get(&host).copied()
     }
 
+    /// Returns the index of the node's host.
+    pub fn host_of(&self, node: NodeId) -> Option<usize> {
+        self.hosts.get(&node).copied()
+    }
+
     /// Returns the endpoint of the node or manager with this id in the tables.
     pub fn endpoint(&self, id: NodeId) -> Option<Endpoint> {
         match id.0.checked_sub(FIRST_MANAGER) {
             Some(manager) => Some(Endpoint::Manager(manager as usize)),
-            None => self.hosts.get(&id).map(|host| Endpoint::Node(*host)),
+            None => self.host_of(id).map(Endpoint::Node),
         }
     }
 

@@ -24,6 +24,7 @@ use understudy_protocol::shard::subscriber_call::{SubscriberReply, SubscriberReq
 use understudy_protocol::shard::{Freshness, ReadLevel};
 use understudy_protocol::tables::recovery::TablesVersion;
 use understudy_protocol::tables::{Command, CommandResponse, LaunchId, Refusal, ShardRow};
+use understudy_protocol::time::Duration;
 use understudy_protocol::transaction::Layout;
 
 /// One event of the queue.
@@ -137,42 +138,12 @@ pub enum Packet {
     Fetch {
         after: Revision,
     },
-    /// The shard rows that changed between the revision `after` and `version`.
-    Rows {
-        after: Revision,
-        version: TablesVersion,
-        rows: Vec<(ShardId, ShardRow)>,
-        /// All clients whose sessions have ended, as of that revision.
-        ended_clients: BTreeSet<ClientId>,
-        feature_level: FeatureLevel,
-        /// The shards of the namespace that grows, in worlds that have one.
-        layout: Option<Layout>,
-    },
-    Execute {
+    Tables(TablesUpdate),
+    /// A client's call to a replica. The response repeats the number `call`.
+    Call {
         call: u64,
         shard: ShardId,
-        request: Request,
-        copies: u32,
-        timeout_us: u64,
-        consent: Option<Consent>,
-    },
-    Read {
-        call: u64,
-        shard: ShardId,
-        keys: Vec<Bytes>,
-        /// For a read without keys: the prefix of the scan that follows.
-        prefix: Option<Bytes>,
-        level: ReadLevel,
-        /// If set, replaces `level`: the freshness that the replica must reach, and the timeout for it in microseconds.
-        freshness: Option<(Freshness, u64)>,
-    },
-    /// A query for a request's outcome. With `fence`, a primary that does not have the request ensures that it never
-    /// runs.
-    QueryOutcome {
-        call: u64,
-        shard: ShardId,
-        id: RequestId,
-        fence: bool,
+        body: Call,
     },
     Answered {
         call: u64,
@@ -200,6 +171,76 @@ pub enum Packet {
     /// A subscriber polls a replica or relay for changes.
     Follow(FollowRequest),
     Followed(Box<FeedResponse>),
+}
+
+/// The changes to the tables between the revision `after` and `version`.
+#[derive(Clone, Debug)]
+pub struct TablesUpdate {
+    pub after: Revision,
+    pub version: TablesVersion,
+    pub rows: Vec<(ShardId, ShardRow)>,
+    /// All clients whose sessions have ended, as of `version`.
+    pub ended_clients: BTreeSet<ClientId>,
+    pub feature_level: FeatureLevel,
+    /// The shards of the namespace that grows, in worlds that have one.
+    pub layout: Option<Layout>,
+}
+
+#[derive(Clone, Debug)]
+pub enum Call {
+    Write(WriteCall),
+    Read {
+        keys: Vec<Bytes>,
+        level: ReadLevel,
+    },
+    FreshRead(FreshRead),
+    /// A query for a request's outcome. With `fence`, a primary that does not have the request ensures that it never
+    /// runs.
+    QueryOutcome {
+        id: RequestId,
+        fence: bool,
+    },
+}
+
+#[derive(Clone, Debug)]
+pub struct WriteCall {
+    pub request: Request,
+    /// The number of secondaries that must have the write before the response.
+    pub copies: u32,
+    pub timeout: Duration,
+    pub consent: Option<Consent>,
+}
+
+/// A read that may wait until the replica is fresh enough.
+#[derive(Clone, Debug)]
+pub struct FreshRead {
+    pub keys: Vec<Bytes>,
+    /// For a read without keys: the prefix of the scan that follows.
+    pub prefix: Option<Bytes>,
+    pub freshness: Freshness,
+    pub timeout: Duration,
+}
+
+impl Call {
+    pub fn write(request: Request, copies: u32, timeout: Duration) -> Call {
+        Call::Write(WriteCall {
+            request,
+            copies,
+            timeout,
+            consent: None,
+        })
+    }
+}
+
+impl FreshRead {
+    pub fn of_keys(keys: Vec<Bytes>, freshness: Freshness, timeout: Duration) -> FreshRead {
+        FreshRead {
+            keys,
+            prefix: None,
+            freshness,
+            timeout,
+        }
+    }
 }
 
 /// A subscriber's poll, with its current state.
@@ -283,68 +324,23 @@ impl Packet {
             Packet::Shutdown(stage) => format!("stops {stage:?}"),
             Packet::Restart(launch) => format!("restart {}", launch.0),
             Packet::Propose { id, .. } => format!("propose {}", id.sequence),
-            Packet::ProposeResponse {
-                id,
-                response: answer,
-            } => {
-                format!("told {} {:?}", id.sequence, answer.is_ok())
+            Packet::ProposeResponse { id, response } => {
+                format!("told {} {:?}", id.sequence, response.is_ok())
             }
             Packet::NotLeading { id } => format!("not leading {}", id.sequence),
             Packet::Fetch { after } => format!("fetch after {after}"),
-            Packet::Rows {
-                after,
-                version,
-                rows,
-                ..
-            } => format!("{} rows after {after} at {version}", rows.len()),
-            Packet::Execute {
-                call,
-                shard,
-                request,
-                ..
-            } => {
-                format!("call {call} execute s{shard} #{}", request.id.sequence)
+            Packet::Tables(it) => format!(
+                "{} rows after {} at {}",
+                it.rows.len(),
+                it.after,
+                it.version
+            ),
+            Packet::Call { call, shard, body } => {
+                format!("call {call} {}", brief_call(*shard, body))
             }
-            Packet::Read {
-                call,
-                shard,
-                level,
-                freshness,
-                ..
-            } => match freshness {
-                None => format!("call {call} read s{shard} {level:?}"),
-                Some((freshness, _)) => format!("call {call} read s{shard} {freshness:?}"),
-            },
-            Packet::QueryOutcome {
-                call,
-                shard,
-                id,
-                fence,
-            } => {
-                let sequence = id.sequence;
-                format!("call {call} ask s{shard} #{sequence} fence {fence}")
+            Packet::Answered { call, response } => {
+                format!("call {call} {}", brief_result(response))
             }
-            Packet::Answered {
-                call,
-                response: answer,
-            } => match answer {
-                Ok(CallResult::Written(a)) => {
-                    let again = if a.duplicate { " again" } else { "" };
-                    format!(
-                        "call {call} done {}{again} copies {}",
-                        a.pair, a.copies_durable
-                    )
-                }
-                Ok(CallResult::Read { token, .. }) => format!("call {call} read at {token}"),
-                Ok(CallResult::Queried(status)) => format!("call {call} {status:?}"),
-                Err(failure) => {
-                    format!(
-                        "call {call} {} applied {}",
-                        failure.reason,
-                        failure.applied.as_str()
-                    )
-                }
-            },
             Packet::Subscriber { shard, asks } => format!("s{shard} {asks:?}"),
             Packet::SubscriberResponse(answer) => match answer {
                 Ok(reply) => format!("{reply:?}"),
@@ -369,6 +365,27 @@ impl Packet {
             Packet::Locate { call, shard } => format!("call {call} locate s{shard}"),
             Packet::Located { call, copies, .. } => format!("call {call} located {copies:?}"),
         }
+    }
+}
+
+fn brief_call(shard: ShardId, call: &Call) -> String {
+    match call {
+        Call::Write(write) => format!("execute s{shard} #{}", write.request.id.sequence),
+        Call::Read { level, .. } => format!("read s{shard} {level:?}"),
+        Call::FreshRead(read) => format!("read s{shard} {:?}", read.freshness),
+        Call::QueryOutcome { id, fence } => format!("ask s{shard} #{} fence {fence}", id.sequence),
+    }
+}
+
+fn brief_result(result: &Result<CallResult, Failure>) -> String {
+    match result {
+        Ok(CallResult::Written(it)) => {
+            let again = if it.duplicate { " again" } else { "" };
+            format!("done {}{again} copies {}", it.pair, it.copies_durable)
+        }
+        Ok(CallResult::Read { token, .. }) => format!("read at {token}"),
+        Ok(CallResult::Queried(status)) => format!("{status:?}"),
+        Err(failure) => format!("{} applied {}", failure.reason, failure.applied.as_str()),
     }
 }
 

@@ -171,7 +171,7 @@ impl Simulation {
     /// Cancels a growth that only the operator could continue: a parent has no intact replica, or waits for the orphans of a
     /// destroyed store.
     pub(super) fn cancel_blocked_growth(&mut self) {
-        let is_destroyed = |it: &ReplicaId| self.hosts.iter().all(|host| host.store != it.store);
+        let is_destroyed = |it: &ReplicaId| self.host_with(*it).is_none();
         let is_blocked = |shard| {
             self.managers.tables().shard(shard).is_some_and(|row| {
                 let mut awaited = row.open_cuts.iter().flat_map(|cut| &cut.stores);

@@ -5,7 +5,6 @@ use super::simulation::Simulation;
 use crate::rng::SeededRng;
 use std::collections::BTreeSet;
 use understudy_proto::{Epoch, ReplicaId, ShardId};
-use understudy_protocol::invariants::Violation;
 use understudy_protocol::tables::clock::ClockLead;
 use understudy_protocol::tables::{Command, SettingsChange};
 use understudy_protocol::time::Duration;
@@ -100,7 +99,7 @@ impl Simulation {
         };
         self.managers
             .command(Command::SetSettings(change), &mut self.env);
-        self.run_until(self.env.now_us() + SETTLE_US);
+        self.run_for(SETTLE_US);
         let (bytes, began_us, behind_ms) =
             (self.table_bytes(), self.env.now_us(), self.clock_lag_ms());
         self.env.note(format_args!("EVERYBODY RESTS"));
@@ -108,7 +107,7 @@ impl Simulation {
         let end_us = began_us + rest.lasts_us;
         let mut before = self.sets();
         while self.env.now_us() < end_us && !self.is_over() {
-            self.run_until(self.env.now_us() + POLL_US * rest.ticks);
+            self.run_for(POLL_US * rest.ticks);
             let current = self.sets();
             let evicted = |(old, new): (&Sets, &Sets)| Some((new.shard, new.evicted(old)?));
             if let Some((shard, replica)) = before.iter().zip(&current).find_map(evicted) {
@@ -138,9 +137,8 @@ impl Simulation {
     }
 
     fn report_unstable(&mut self, what: String) {
-        let invariant = "REST";
         let what = format!("while all was well and nobody did anything, {what}");
-        self.env.check(Err(Violation { invariant, what }));
+        self.env.fail("REST", what);
     }
 
     fn sets(&self) -> Vec<Sets> {

@@ -44,6 +44,9 @@ impl fmt::Display for Endpoint {
     }
 }
 
+/// One direction of a connection: the sender, and the receiver.
+pub type Link = (Endpoint, Endpoint);
+
 /// Loss, duplication and delay on all links.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Noise {
@@ -55,13 +58,13 @@ pub struct Noise {
 #[derive(Debug)]
 pub struct Network {
     rng: SeededRng,
-    partitions: BTreeMap<(Endpoint, Endpoint), u32>,
+    partitions: BTreeMap<Link, u32>,
     /// The loss rate of single lossy links, in permille.
-    flaky: BTreeMap<(Endpoint, Endpoint), u32>,
+    flaky: BTreeMap<Link, u32>,
     /// The extra delays of single links, one for each active cause.
-    slow: BTreeMap<(Endpoint, Endpoint), Vec<u64>>,
+    slow: BTreeMap<Link, Vec<u64>>,
     /// Bytes a second of the links whose bandwidth is limited. The sending node applies the limit (`node/links.rs`).
-    bandwidths: BTreeMap<(Endpoint, Endpoint), u64>,
+    bandwidths: BTreeMap<Link, u64>,
     noises: Vec<Noise>,
     delay_min_us: u64,
     delay_max_us: u64,

@@ -104,10 +104,10 @@ impl Simulation {
         if let Some(away_us) = lasting.other_away_us {
             let node = (node + 1) % self.hosts.len();
             self.inject(away_us, FaultKind::CrashNode { node, seen: false });
-            self.run_until(self.env.now_us() + away_us + 2 * UPTIME_MIN_US);
+            self.run_for(away_us + 2 * UPTIME_MIN_US);
         }
         let was_available = self.available_without(node);
-        self.run_until(self.env.now_us() + self.recovery_us());
+        self.run_for(self.recovery_us());
         if let Some(shard) = self.unplaced_shard().filter(|_| !self.is_over()) {
             return Err(format!("shard {shard} finds no place beside n{}", node + 1));
         }
@@ -137,7 +137,7 @@ impl Simulation {
         let mut helped = shards.to_vec();
         helped.retain(|shard| self.declare_primary_stopped(self.shard(*shard), Some(broken)));
         if !helped.is_empty() {
-            self.run_until(self.env.now_us() + self.recovery_us());
+            self.run_for(self.recovery_us());
         }
         helped
     }
@@ -171,7 +171,7 @@ impl Simulation {
         self.inject(3_000_000, FaultKind::CrashNode { node, seen: false });
         let until_us = self.env.now_us() + self.recovery_us();
         while self.primary_of(0) == first && self.env.now_us() < until_us && !self.is_over() {
-            self.run_until(self.env.now_us() + 5_000);
+            self.run_for(5_000);
         }
         self.primary_of(0)
     }
@@ -214,9 +214,9 @@ impl Simulation {
         let settings = self.managers.tables().settings();
         let away_us = settings.down_after().0 * 2 + FAILOVER_US;
         self.inject(away_us, FaultKind::IsolateNode { node });
-        self.run_until(self.env.now_us() + away_us - 1_000_000);
+        self.run_for(away_us - 1_000_000);
         self.declare_store_lost(replica);
-        self.run_until(self.env.now_us() + 1_000_000 + 2 * UPTIME_MIN_US);
+        self.run_for(1_000_000 + 2 * UPTIME_MIN_US);
         let create = self.env.world.cluster.late_namespace();
         self.managers.command(create, &mut self.env);
     }

@@ -3,7 +3,7 @@
 //!
 //! The trials send their own requests, at a fixed rate and without retries, which the simulated clients cannot do.
 
-use super::event::{CallResult, Packet};
+use super::event::{Call, CallResult, FreshRead, Packet};
 use super::network::Endpoint;
 use super::simulation::Simulation;
 use bytes::Bytes;
@@ -13,7 +13,8 @@ use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::{ClientId, RequestId, Sequence};
 use understudy_protocol::outcome::Outcome;
 use understudy_protocol::request::{Op, Precondition, Request};
-use understudy_protocol::shard::{Freshness, ReadLevel};
+use understudy_protocol::shard::Freshness;
+use understudy_protocol::time::Duration;
 
 const SECOND_US: u64 = 1_000_000;
 /// The time within which healthy keys must work again.
@@ -146,13 +147,13 @@ impl Simulation {
             Vec::new(),
             long_us,
         );
-        self.pass(SECOND_US / 2);
+        self.run_for(SECOND_US / 2);
         self.submit(
             &[add(&bystander, false), add(&fees, false)],
             Vec::new(),
             long_us,
         );
-        self.pass(SECOND_US / 10);
+        self.run_for(SECOND_US / 10);
         self.require(
             "a transfer between healthy accounts",
             &accounts[..silent as usize],
@@ -161,23 +162,13 @@ impl Simulation {
             "a fee behind a blocked request",
             &[add(&bystander, false), add(&fees, true)],
         )?;
-        let scan = |it: &mut Self| {
-            let (call, shard) = (it.trial.last + 1, it.shard(0));
-            let freshness = Some((Freshness::Unexpired, SECOND_US));
-            let (keys, prefix) = (Vec::new(), Some(Bytes::from("payer")));
-            it.send(
-                0,
-                Packet::Read {
-                    call,
-                    shard,
-                    keys,
-                    prefix,
-                    level: ReadLevel::Primary,
-                    freshness,
-                },
-            )
-        };
-        match self.succeeds_soon(scan) {
+        let scan = Call::FreshRead(FreshRead {
+            keys: Vec::new(),
+            prefix: Some(Bytes::from("payer")),
+            freshness: Freshness::Unexpired,
+            timeout: Duration(SECOND_US),
+        });
+        match self.succeeds_soon(|it| it.send(0, scan.clone())) {
             true => Ok(()),
             false => Err("a scan waits for an intent outside its range".into()),
         }
@@ -209,9 +200,9 @@ impl Simulation {
             } else if number % 10 == 0 {
                 looks.push(self.submit(&[], if_absent(&idle, true), SECOND_US));
             }
-            self.pass(LATENCY_US);
+            self.run_for(LATENCY_US);
         }
-        self.pass(SECOND_US);
+        self.run_for(SECOND_US);
         // The earliest possible time can step back a little, with a heartbeat or at another primary.
         let sold = late
             .iter()
@@ -259,9 +250,9 @@ impl Simulation {
         let mut calls = Vec::new();
         for _ in 0..4 * 3 * TURNS {
             calls.push(pay(self, period_us));
-            self.pass(period_us / TURNS / 3);
+            self.run_for(period_us / TURNS / 3);
         }
-        self.pass(period_us);
+        self.run_for(period_us);
         let second_half = calls[calls.len() / 2..].iter();
         let applied = second_half
             .filter(|it| self.trial.has_succeeded(**it))
@@ -289,22 +280,18 @@ impl Simulation {
     }
 
     fn primary_endpoint(&self, shard: u32) -> Option<Endpoint> {
-        let primary = self.managers.tables().shard(self.shard(shard))?.primary?;
-        self.env.endpoint(primary.node)
+        self.primary_of(shard).map(Endpoint::Node)
     }
 
-    fn pass(&mut self, us: u64) {
-        self.run_until(self.env.now_us() + us);
-    }
-
-    /// Sends the next call to the shard's primary, and returns its number.
-    fn send(&mut self, shard: u32, packet: Packet) -> u64 {
-        if let Some(to) = self.primary_endpoint(shard) {
-            self.env
-                .send(Endpoint::Client(self.clients.len()), to, packet);
-        }
+    /// Sends the next call to the primary of the shard with this index, and returns the call's number.
+    fn send(&mut self, index: u32, body: Call) -> u64 {
         self.trial.last += 1;
-        self.trial.last
+        let (call, shard) = (self.trial.last, self.shard(index));
+        if let Some(to) = self.primary_endpoint(index) {
+            let from = Endpoint::Client(self.clients.len());
+            self.env.send(from, to, Packet::Call { call, shard, body });
+        }
+        call
     }
 
     fn submit(&mut self, ops: &[Op], conditions: Vec<Precondition>, timeout_us: u64) -> u64 {
@@ -321,18 +308,7 @@ impl Simulation {
             request.keys().min().expect("a request has a key"),
             self.layout.shards,
         );
-        let shard = self.shard(index);
-        self.send(
-            index,
-            Packet::Execute {
-                call,
-                shard,
-                request,
-                copies: 0,
-                timeout_us,
-                consent: None,
-            },
-        )
+        self.send(index, Call::write(request, 0, Duration(timeout_us)))
     }
 
     fn await_success(&mut self, call: u64, until_us: u64) -> bool {
@@ -340,7 +316,7 @@ impl Simulation {
             && self.env.now_us() < until_us
             && !self.is_over()
         {
-            self.pass(LATENCY_US);
+            self.run_for(LATENCY_US);
         }
         self.trial.has_succeeded(call)
     }
@@ -353,7 +329,7 @@ impl Simulation {
             if self.await_success(call, self.env.now_us() + 2 * SECOND_US) {
                 return true;
             }
-            self.pass(SECOND_US / 10);
+            self.run_for(SECOND_US / 10);
         }
         false
     }

@@ -83,8 +83,7 @@ impl Simulation {
     pub(super) fn promote_waiting_shards(&mut self) {
         let choice = |(shard, row): (&ShardId, &ShardRow)| {
             let log_end = |copy: ReplicaId| {
-                let host = self.hosts.iter().find(|host| host.store == copy.store)?;
-                let replica = host.process.as_ref()?.replica(*shard)?;
+                let replica = self.host_with(copy)?.process.as_ref()?.replica(*shard)?;
                 Some((replica.report().durable, copy))
             };
             let replicas = row.complete_replicas().filter(|_| row.awaits_operator());

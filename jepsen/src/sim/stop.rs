@@ -59,7 +59,7 @@ impl Simulation {
                 kill_managers = false;
                 (0..self.managers.count()).for_each(|m| self.managers.kill(m, &mut self.env));
             }
-            self.run_until(self.env.now_us() + POLL_US);
+            self.run_for(POLL_US);
             if stop.managers_too {
                 epochs.extend(self.epochs_known());
             }

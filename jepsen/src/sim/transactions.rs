@@ -2,7 +2,7 @@
 //! [`FIRST_SEED`] on have it, together with any other situation except a change of mode, an upgrade and a distribution. Among the
 //! seeds of `growth`, only some do.
 
-use super::event::{Event, Wake};
+use super::event::Wake;
 use super::growth::Growth;
 use super::setup::Cluster;
 use super::simulation::{POLL_US, Simulation};
@@ -81,9 +81,12 @@ impl Simulation {
             return Some(format!("shard {shard} still has {stored:?} of {position}"));
         }
         let primary = self.managers.tables().shard(shard)?.primary?;
-        let host = &self.hosts[*self.env.hosts.get(&primary.node)?];
         // Every lock and every attempt counts towards the load.
-        let bytes = host.process.as_ref()?.replica(shard)?.load().pending_bytes;
+        let bytes = self
+            .process_of(primary.node)?
+            .replica(shard)?
+            .load()
+            .pending_bytes;
         (bytes > 0).then(|| {
             format!("shard {shard} still has locks, attempts or pending writes of {bytes} bytes")
         })
@@ -107,12 +110,11 @@ impl Simulation {
                 copies: 0,
             };
             self.clients[client].probes.extend(vec![probe; PROBES]);
-            let wake = Wake::Next;
-            self.env.after(0, Event::Client { client, wake });
+            self.env.wake_client(0, client, Wake::Next);
         }
         let deadline = self.env.now_us() + CONVERGE_US;
         while self.env.now_us() < deadline && !self.is_over() {
-            self.run_until(self.env.now_us() + POLL_US);
+            self.run_for(POLL_US);
             if self.clients.iter().any(|it| it.probes_failed > 0) {
                 break;
             }

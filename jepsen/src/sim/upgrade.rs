@@ -7,7 +7,6 @@ use super::world::World;
 use crate::rng::SeededRng;
 use understudy_proto::{ClientId, RequestId, Revision, Sequence};
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::invariants::Violation;
 use understudy_protocol::tables::{Command, Envelope, hold_feature_level};
 
 const CAPPED_PERMILLE: u32 = 500;
@@ -89,10 +88,8 @@ impl Simulation {
         let tables = self.managers.tables();
         let (level, cap) = (tables.feature_level(), tables.feature_level_max());
         if cap != Some(level) {
-            self.env.check(Err(Violation {
-                invariant: "UPGRADE",
-                what: format!("the feature level is {level}, but its cap is {cap:?}"),
-            }));
+            let what = format!("the feature level is {level}, but its cap is {cap:?}");
+            self.env.fail("UPGRADE", what);
         }
         self.remove_level_cap();
     }

@@ -9,7 +9,6 @@ use crate::sim::network::Endpoint;
 use crate::sim::simulation::Simulation;
 use std::collections::{BTreeMap, BTreeSet};
 use understudy_proto::{Epoch, ShardId};
-use understudy_protocol::invariants::Violation;
 
 /// The slack added to two lease periods, for retries, slow disks and registration.
 const SLACK_US: u64 = 1_000_000;
@@ -45,7 +44,7 @@ impl Disturbances {
         for scope in disturbed_by(undo) {
             self.ended_us.insert(scope, now_us);
         }
-        if let Undo::ReconnectLossy(..) = undo {
+        if let Undo::ReconnectLossy { .. } = undo {
             // The network stays lossy from then on.
             self.ended_us.insert(FaultScope::Everything, u64::MAX);
         }
@@ -95,7 +94,7 @@ fn disturbed_by(undo: &Undo) -> Vec<FaultScope> {
         Undo::Reconnect(pairs) | Undo::RemoveLoss(pairs) | Undo::ReconnectAndForce(pairs, _) => {
             between(pairs)
         }
-        Undo::ReconnectLossy(..) | Undo::ReconnectAndElect(..) | Undo::RemoveNoise(_) => {
+        Undo::ReconnectLossy { .. } | Undo::ReconnectAndElect(..) | Undo::RemoveNoise(_) => {
             vec![FaultScope::Everything]
         }
         // Draining a node moves primaries without interrupting any lease.
@@ -159,8 +158,8 @@ impl Simulation {
         let Some(row) = self.managers.tables().shard(shard) else {
             return;
         };
-        let serving = process.serves_since(shard);
-        let is_stable = serving.is_some_and(|(epoch, at)| epoch == row.epoch && at <= since_us);
+        let tenure = process.tenure(shard);
+        let is_stable = tenure.is_some_and(|it| it.epoch == row.epoch && it.since_us <= since_us);
         if !is_stable || row.begun.is_some() {
             return;
         }
@@ -171,9 +170,8 @@ impl Simulation {
         } else {
             return;
         };
-        let invariant = "LEASES";
         let what = format!("shard {shard}: n{} has no lease, and {reason}", node + 1);
-        self.env.check(Err(Violation { invariant, what }));
+        self.env.fail("LEASES", what);
     }
 
     /// Returns whether all required witnesses have been running and reachable since `since_us`.
@@ -240,10 +238,9 @@ impl Simulation {
             return;
         };
         let others = row.candidates().filter(|replica| {
-            let runs = self.env.hosts.get(&replica.node).and_then(|host| {
-                let process = self.hosts[*host].process.as_ref()?;
-                process.registered_at()
-            });
+            let runs = self
+                .process_of(replica.node)
+                .and_then(|it| it.registered_at());
             row.is_secondary(*replica) && runs.is_some()
         });
         let only_fault = self.undos.is_empty() && self.quiet_since(&all, since_us);
@@ -269,10 +266,9 @@ impl Simulation {
         let lasted = self.env.now_us() - expected.since_us;
         let row = self.managers.tables().shard(expected.shard);
         if lasted > bound_us && row.is_some_and(|row| row.epoch == expected.epoch) {
-            let invariant = "LEASES";
             let shard = expected.shard;
             let what = format!("shard {shard}: its primary has no lease, and nobody followed it");
-            self.env.check(Err(Violation { invariant, what }));
+            self.env.fail("LEASES", what);
         }
     }
 }

@@ -4,7 +4,6 @@ use crate::sim::node::Host;
 use crate::sim::simulation::Simulation;
 use crate::sim::workload::SUM_PREFIX;
 use understudy_proto::ShardId;
-use understudy_protocol::invariants::Violation;
 
 impl Simulation {
     /// Checks that wall clocks have set the cluster time only after most nodes had lost it. Earlier lives then depend on the
@@ -26,10 +25,7 @@ impl Simulation {
         if has_objects && 2 * carriers > self.hosts.len() {
             let what =
                 format!("wall clocks set the cluster time, although {carriers} nodes have it");
-            self.env.check(Err(Violation {
-                invariant: "I15",
-                what,
-            }));
+            self.env.fail("I15", what);
         }
     }
 

@@ -11,7 +11,7 @@ use crate::sim::node::Host;
 use crate::sim::simulation::Simulation;
 use bytes::Bytes;
 use understudy_proto::{ReplicaId, ShardId};
-use understudy_protocol::invariants::{Holder, ShardReports, Violation, unconverged};
+use understudy_protocol::invariants::{Holder, ShardReports, unconverged};
 use understudy_protocol::object::{Object, Value};
 use understudy_protocol::record::conflict::is_reserved;
 use understudy_protocol::shard::effect::Report;
@@ -72,8 +72,9 @@ impl Simulation {
             let checked = self.env.invariants.check_acknowledged(shard);
             self.env.check(checked);
         }
-        let line = format!("CHECKED all after {} events", self.events);
-        self.env.note(format_args!("{line}"));
+        let events = self.events;
+        self.env
+            .note(format_args!("CHECKED all after {events} events"));
     }
 
     /// Returns a reason why the cluster has not converged yet (I13), if there is one.
@@ -133,7 +134,7 @@ impl Simulation {
     fn stuck_open_cut(&self, shard: ShardId, row: &ShardRow) -> Option<String> {
         let mut listed = row.open_cuts.iter().flat_map(|cut| &cut.stores);
         listed.find_map(|replica| {
-            let host = &self.hosts[*self.env.hosts.get(&replica.node)?];
+            let host = &self.hosts[self.env.host_of(replica.node)?];
             let process = host.process.as_ref()?;
             let is_running = process.id()?.copy() == *replica;
             let orphans = process.replica(shard).map_or(0, |it| it.report().orphans);
@@ -191,7 +192,7 @@ impl Simulation {
         Some(ShardReports {
             shard,
             epoch: row.epoch,
-            required: self.copies.min(self.hosts.len()),
+            required: self.env.world.cluster.copies.min(self.hosts.len()),
             begun: row.begun.is_some(),
             primary: row.primary.map(|process| with_report(process.copy())),
             secondaries: row.secondaries.iter().copied().map(with_report).collect(),
@@ -203,7 +204,7 @@ impl Simulation {
     }
 
     fn report(&self, copy: ReplicaId, shard: ShardId) -> Option<Report> {
-        let host = &self.hosts[*self.env.hosts.get(&copy.node)?];
+        let host = &self.hosts[self.env.host_of(copy.node)?];
         let process = host.process.as_ref()?;
         let replica = process
             .replica(shard)
@@ -243,10 +244,7 @@ impl Simulation {
             }
         }
         if let Err(what) = values_are_explained(&self.history, &values) {
-            self.env.check(Err(Violation {
-                invariant: "I8",
-                what,
-            }));
+            self.env.fail("I8", what);
         }
     }
 }

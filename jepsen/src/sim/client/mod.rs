@@ -13,20 +13,18 @@ mod requests;
 
 use crate::rng::{Purpose, SeededRng};
 use crate::sim::env::{Env, wall_ms};
-use crate::sim::event::{CallResult, Event, Packet, Wake};
+use crate::sim::event::{CallResult, Packet, Wake};
 use crate::sim::history::{EventKind, History, Line};
 use crate::sim::network::Endpoint;
 use crate::sim::workload::{LastWrite, Level, MixedWorkload, Step};
 use crate::sim::world::World;
 use outcome_query::{OutcomeQuery, QUERY_PERMILLE};
-use requests::{PreparedStep, as_retry};
+use requests::{PreparedStep, SentUpdate};
 use std::collections::{BTreeMap, VecDeque};
 use understudy_client::ShardTokens;
 use understudy_proto::failure::{Advice, Applied, Failure, Reason};
 use understudy_proto::{ClientId, LogPosition, NodeId, RequestId, Sequence, ShardId};
 use understudy_protocol::assignment::Children;
-use understudy_protocol::request::Request;
-use understudy_protocol::shard::{Freshness, ReadLevel};
 use understudy_protocol::tables::Command;
 use understudy_protocol::time::Duration;
 
@@ -74,15 +72,15 @@ pub struct Client {
     task: Option<Task>,
     /// The outcome query that runs in place of a task, and the request that it is about.
     query: Option<OutcomeQuery>,
-    queried: Option<(ShardId, Request, Vec<String>)>,
+    queried: Option<SentUpdate>,
     /// The random stream that decides whether an unknown outcome is looked up.
     queries: SeededRng,
     /// A step that never ran, and is to be redone under a new request id.
     redo: Option<Step>,
-    /// The shard, request and keys of the last update.
-    last: Option<(ShardId, Request, Vec<String>)>,
+    /// The last update.
+    last: Option<SentUpdate>,
     /// Acknowledged updates and some that never ran, the newest last.
-    past: VecDeque<(ShardId, Request, Vec<String>)>,
+    past: VecDeque<SentUpdate>,
     /// True if the client reports up to which sequence number it has all responses.
     sends_floor: bool,
     /// True if the client shares one id with other clients (see `gateway`). The first client never does, because its
@@ -187,13 +185,7 @@ impl Client {
     }
 
     fn wake(&self, delay_us: u64, wake: Wake, env: &mut Env) {
-        env.after(
-            delay_us,
-            Event::Client {
-                client: self.number,
-                wake,
-            },
-        );
+        env.wake_client(delay_us, self.number, wake);
     }
 
     fn begin_step(&mut self, env: &mut Env, history: &mut History) {
@@ -218,7 +210,7 @@ impl Client {
         let conflict = self
             .workload
             .login_steps
-            .and_then(|_| self.past.iter().position(|(_, it, _)| is_conflict(it.id)));
+            .and_then(|_| self.past.iter().position(|it| is_conflict(it.request.id)));
         let late = !planned && (self.rng.permille(LATE_PERMILLE) || conflict.is_some());
         let chosen = match late.then(|| self.late_duplicate(conflict)).flatten() {
             Some(late) => Some((Step::Again, late)),
@@ -317,47 +309,13 @@ impl Client {
         {
             Some(node) => {
                 task.attempts += 1;
-                let timeout_us = task.deadline_us.saturating_sub(env.now_us());
-                let packet = match &mut task.prepared {
-                    PreparedStep::Write {
-                        request, copies, ..
-                    } => {
-                        let (next, copies) = (as_retry(request.clone()), *copies);
-                        let request = std::mem::replace(request, next);
-                        Packet::Execute {
-                            call,
-                            shard,
-                            request,
-                            copies,
-                            timeout_us,
-                            consent: None,
-                        }
-                    }
-                    PreparedStep::Read { keys, level } => {
-                        let freshness = match level {
-                            Level::Primary | Level::Any => None,
-                            Level::Session => {
-                                let tokens = self.tokens.get(&shard).cloned();
-                                Some(Freshness::Session(tokens.unwrap_or_default().pairs()))
-                            }
-                            Level::Bounded { staleness_ms } => {
-                                Some(Freshness::Bounded(Duration::from_millis(*staleness_ms)))
-                            }
-                        };
-                        Packet::Read {
-                            call,
-                            shard,
-                            keys: keys.clone(),
-                            prefix: None,
-                            level: match level {
-                                Level::Primary => ReadLevel::Primary,
-                                _ => ReadLevel::Any,
-                            },
-                            freshness: freshness.map(|freshness| (freshness, timeout_us)),
-                        }
-                    }
-                };
-                env.send(from, Endpoint::Node(node), packet);
+                let timeout = Duration(task.deadline_us.saturating_sub(env.now_us()));
+                let body = task.prepared.next_call(self.tokens.get(&shard), timeout);
+                env.send(
+                    from,
+                    Endpoint::Node(node),
+                    Packet::Call { call, shard, body },
+                );
             }
             None => {
                 task.attempts = 0;
@@ -419,12 +377,12 @@ impl Client {
             && !response.recorded
         {
             // The request left no dedup entry, so resending it would execute it.
-            self.last.take_if(|(_, last, _)| last.id == request.id);
+            self.last.take_if(|last| last.request.id == request.id);
         } else if let (CallResult::Written(_), Some(task)) = (&done, &self.task)
             && let PreparedStep::Write { keys, request, .. } = &task.prepared
         {
-            let past = (task.shard, request.clone(), keys.clone());
-            let past = Some(past).filter(|_| matches!(task.step, Step::Update { .. }));
+            let is_update = matches!(task.step, Step::Update { .. });
+            let past = is_update.then(|| SentUpdate::new(task.shard, request, keys));
             let seen = LastWrite {
                 epoch: position.epoch.0,
                 version: position.version.0,
@@ -439,7 +397,7 @@ impl Client {
     }
 
     /// Keeps an update so that it can be resent late.
-    fn remember(&mut self, past: (ShardId, Request, Vec<String>)) {
+    fn remember(&mut self, past: SentUpdate) {
         self.past.push_back(past);
         // A client that logs in keeps its updates until the orphaned ones have returned.
         if self.past.len() > PAST_MAX && self.workload.login_steps.is_none() {
@@ -531,14 +489,14 @@ impl Client {
         position: Option<LogPosition>,
     ) {
         let Some(task) = &self.task else { return };
-        let request = match &task.prepared {
-            PreparedStep::Write { request, .. } => Some(request.id.to_string()),
+        let id = match &task.prepared {
+            PreparedStep::Write { request, .. } => Some(request.id),
             PreparedStep::Read { .. } => None,
         };
-        let number = match &task.prepared {
-            PreparedStep::Write { request, .. } => request.id.sequence.0,
-            PreparedStep::Read { .. } => 0,
-        };
+        let (request, number) = (
+            id.map(|it| it.to_string()),
+            id.map_or(0, |it| it.sequence.0),
+        );
         let (client, shard) = (self.number + 1, task.shard);
         env.note(format_args!(
             "c{client} {kind:?} s{shard} #{number} {position:?} {result:?}"

@@ -4,10 +4,10 @@
 //!
 //! The result is definite only if every node responds.
 
-use super::requests::PreparedStep;
+use super::requests::{PreparedStep, SentUpdate};
 use super::{Client, Task};
 use crate::sim::env::Env;
-use crate::sim::event::{Packet, RequestStatus, Wake};
+use crate::sim::event::{Call, Packet, RequestStatus, Wake};
 use crate::sim::network::Endpoint;
 use crate::sim::workload::Step;
 use understudy_proto::{RequestId, ShardId};
@@ -128,7 +128,7 @@ impl Client {
                 ..
             } => {
                 self.query = Some(OutcomeQuery::new(task.shard, request.id, self.layout.nodes));
-                self.queried = Some((task.shard, request, keys));
+                self.queried = Some(SentUpdate::new(task.shard, &request, &keys));
                 self.redo = Some(step);
                 self.send_query(env);
             }
@@ -145,12 +145,8 @@ impl Client {
         let (call, shard, id) = (query.call, query.shard, query.id);
         let fence = query.fences();
         for node in 0..self.layout.nodes {
-            let packet = Packet::QueryOutcome {
-                call,
-                shard,
-                id,
-                fence,
-            };
+            let body = Call::QueryOutcome { id, fence };
+            let packet = Packet::Call { call, shard, body };
             env.send(Endpoint::Client(self.number), Endpoint::Node(node), packet);
         }
         self.wake(QUERY_US, Wake::TimedOut { call }, env);
@@ -175,12 +171,11 @@ impl Client {
                 ));
                 let checked = env.invariants.on_never_runs(shard, id);
                 env.check(checked);
-                env.never_ran += 1;
+                env.statistics.never += 1;
                 // The network may still deliver the request, so it is kept for a late resend.
-                let queried = self.queried.take();
-                queried
-                    .into_iter()
-                    .for_each(|queried| self.remember(queried));
+                if let Some(queried) = self.queried.take() {
+                    self.remember(queried);
+                }
             }
             QueryProgress::MayRun => self.redo = None,
         }

@@ -3,14 +3,18 @@
 
 use super::{Client, ClusterLayout};
 use crate::sim::env::Env;
+use crate::sim::event::{Call, FreshRead};
 use crate::sim::workload::{Condition, Level, Operation, SUM_PREFIX, Step};
 use bytes::Bytes;
+use understudy_client::ShardTokens;
 use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::{LogPosition, NamespaceId, RequestId, Sequence, ShardId};
-use understudy_protocol::computed::{Call, DELETE_PREFIX};
+use understudy_protocol::computed::{self, DELETE_PREFIX};
 use understudy_protocol::object::Value;
 use understudy_protocol::record::conflict::resolution;
 use understudy_protocol::request::{Op, Precondition, Request};
+use understudy_protocol::shard::{Freshness, ReadLevel};
+use understudy_protocol::time::Duration;
 
 /// The chance that a step resolves a conflict, once there are any.
 const RESOLVE_PERMILLE: u32 = 60;
@@ -27,6 +31,71 @@ pub enum PreparedStep {
         keys: Vec<Bytes>,
         level: Level,
     },
+}
+
+impl PreparedStep {
+    /// Returns the call for the next attempt. `tokens` are the client's session tokens for the shard.
+    pub fn next_call(&mut self, tokens: Option<&ShardTokens>, timeout: Duration) -> Call {
+        let (keys, level) = match self {
+            PreparedStep::Write {
+                request, copies, ..
+            } => {
+                let retry = as_retry(request.clone());
+                return Call::write(std::mem::replace(request, retry), *copies, timeout);
+            }
+            PreparedStep::Read { keys, level } => (keys.clone(), *level),
+        };
+        let freshness = match level {
+            Level::Primary => {
+                return Call::Read {
+                    keys,
+                    level: ReadLevel::Primary,
+                };
+            }
+            Level::Any => {
+                return Call::Read {
+                    keys,
+                    level: ReadLevel::Any,
+                };
+            }
+            Level::Session => Freshness::Session(tokens.cloned().unwrap_or_default().pairs()),
+            Level::Bounded { staleness_ms } => {
+                Freshness::Bounded(Duration::from_millis(staleness_ms))
+            }
+        };
+        Call::FreshRead(FreshRead::of_keys(keys, freshness, timeout))
+    }
+}
+
+/// An update that a client keeps in order to send it again.
+#[derive(Clone, Debug)]
+pub struct SentUpdate {
+    shard: ShardId,
+    pub request: Request,
+    keys: Vec<String>,
+}
+
+impl SentUpdate {
+    pub fn new(shard: ShardId, request: &Request, keys: &[String]) -> SentUpdate {
+        SentUpdate {
+            shard,
+            request: request.clone(),
+            keys: keys.to_vec(),
+        }
+    }
+
+    /// Returns the update's shard, and a step that waits for this number of secondaries.
+    fn prepare(self, copies: u32) -> (ShardId, PreparedStep) {
+        let (request, keys) = (self.request, self.keys);
+        (
+            self.shard,
+            PreparedStep::Write {
+                request,
+                copies,
+                keys,
+            },
+        )
+    }
 }
 
 impl ClusterLayout {
@@ -48,16 +117,11 @@ impl Client {
         chosen: Option<usize>,
     ) -> Option<(ShardId, PreparedStep)> {
         let index = self.rng.index(self.past.len().max(1));
-        let (shard, request, keys) = match chosen {
+        let update = match chosen {
             Some(chosen) => self.past.remove(chosen)?,
             None => self.past.get(index).cloned()?,
         };
-        let prepared = PreparedStep::Write {
-            request,
-            copies: 0,
-            keys,
-        };
-        Some((shard, prepared))
+        Some(update.prepare(0))
     }
 
     /// Sometimes resolves a conflict that was seen recently or long ago, by keeping the current value or writing
@@ -109,18 +173,14 @@ impl Client {
         let ops = operations.iter().map(to_op).collect();
         let floor = Sequence(0);
         let request = resolution(id, namespace, conflict.reference, ops, conditions, floor);
-        self.last = Some((shard, request.clone(), keys.clone()));
+        let update = SentUpdate::new(shard, &request, &keys);
+        self.last = Some(update.clone());
         let step = Step::Update {
             operations,
             conditions: Vec::new(),
             copies: 0,
         };
-        let prepared = PreparedStep::Write {
-            request,
-            copies: 0,
-            keys,
-        };
-        Some((step, (shard, prepared)))
+        Some((step, update.prepare(0)))
     }
 
     pub(super) fn prepare(&mut self, step: &Step) -> Option<(ShardId, PreparedStep)> {
@@ -138,43 +198,18 @@ impl Client {
                 self.sequence += 1;
                 let request = self.request(shard, self.next_id(), operations, conditions);
                 let keys: Vec<String> = operations.iter().map(|o| o.key().to_string()).collect();
-                self.last = Some((shard, as_retry(request.clone()), keys.clone()));
-                Some((
-                    shard,
-                    PreparedStep::Write {
-                        request,
-                        copies: *copies,
-                        keys,
-                    },
-                ))
+                self.last = Some(SentUpdate::new(shard, &as_retry(request.clone()), &keys));
+                Some(SentUpdate::new(shard, &request, &keys).prepare(*copies))
             }
-            Step::Again => {
-                let (shard, request, keys) = self.last.clone()?;
-                Some((
-                    shard,
-                    PreparedStep::Write {
-                        request,
-                        copies: 0,
-                        keys,
-                    },
-                ))
-            }
+            Step::Again => Some(self.last.clone()?.prepare(0)),
             Step::Misuse { operations } => {
-                let own = shard(step.key()?);
-                let (shard, last, _) = self.last.clone()?;
-                if self.layout.is_single && shard != own {
+                let (own, last) = (shard(step.key()?), self.last.as_ref()?);
+                if self.layout.is_single && last.shard != own {
                     // The last update resolved a conflict in another shard.
                     return None;
                 }
-                let request = self.request(shard, last.id, operations, &[]);
-                Some((
-                    shard,
-                    PreparedStep::Write {
-                        request,
-                        copies: 0,
-                        keys: Vec::new(),
-                    },
-                ))
+                let request = self.request(last.shard, last.request.id, operations, &[]);
+                Some(SentUpdate::new(last.shard, &request, &[]).prepare(0))
             }
             Step::Read { keys, level } => {
                 let shard = shard(step.key()?);
@@ -210,7 +245,7 @@ impl Client {
         if let ([Operation::Delete { key }], []) = (ops, conditions)
             && let Some((function, input)) = computed_deletion(key, number)
         {
-            let call = Call {
+            let call = computed::Call {
                 function: function.to_string(),
                 input: input.into(),
                 first_attempt: true,
@@ -240,7 +275,7 @@ fn computed_deletion(key: &str, number: u64) -> Option<(&'static str, String)> {
 }
 
 /// Marks a request as a retry.
-pub fn as_retry(mut request: Request) -> Request {
+fn as_retry(mut request: Request) -> Request {
     if let Some(call) = &mut request.call {
         call.first_attempt = false;
     }

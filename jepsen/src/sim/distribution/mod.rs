@@ -26,7 +26,6 @@ use understudy_client::subscriber::machine::{Breach, State};
 use understudy_client::subscriber::relay::Versioned;
 use understudy_proto::scope::Scope;
 use understudy_proto::{LogPosition, NamespaceId, ShardId};
-use understudy_protocol::invariants::Violation;
 use understudy_protocol::object::Value;
 use understudy_protocol::tables::{Command, NamespaceSettings, ReplicationMode};
 
@@ -190,14 +189,8 @@ impl Distribution {
             (Endpoint::Relay(number), Packet::Follow(request)) => {
                 self.relays[number].on_follow(from, request, env);
             }
-            (
-                Endpoint::Publisher(number),
-                Packet::Answered {
-                    call,
-                    response: answer,
-                },
-            ) => {
-                self.publishers[number].on_answered(call, answer, env);
+            (Endpoint::Publisher(number), Packet::Answered { call, response }) => {
+                self.publishers[number].on_answered(call, response, env);
             }
             _ => {}
         }
@@ -246,8 +239,6 @@ fn check_state(shard: ShardId, scope: &Scope, state: &State<Values>, env: &mut E
 
 /// I10: a response always fits the state that its request named.
 fn report_breach(receiver: Endpoint, breach: &Breach, env: &mut Env) {
-    env.check(Err(Violation {
-        invariant: "I10",
-        what: format!("{receiver} cannot apply a response: {breach}"),
-    }));
+    let what = format!("{receiver} cannot apply a response: {breach}");
+    env.fail("I10", what);
 }

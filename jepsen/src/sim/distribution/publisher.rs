@@ -4,7 +4,7 @@
 use super::DistributionEvent;
 use crate::rng::{Purpose, SeededRng};
 use crate::sim::env::{Env, wall_ms};
-use crate::sim::event::{CallResult, Event, Packet};
+use crate::sim::event::{Call, CallResult, Event, Packet, WriteCall};
 use crate::sim::network::Endpoint;
 use bytes::Bytes;
 use understudy_proto::failure::{Advice, Failure, Reason};
@@ -169,27 +169,18 @@ impl Publisher {
         };
         self.calls += 1;
         update.call = self.calls;
-        let (from, call) = (Endpoint::Publisher(self.number), self.calls);
-        let packet = Packet::Execute {
-            call,
-            shard: self.shard,
+        let (from, to) = (Endpoint::Publisher(self.number), Endpoint::Node(self.node));
+        let (call, shard) = (self.calls, self.shard);
+        let body = Call::Write(WriteCall {
             request: update.request.clone(),
             copies: 0,
-            timeout_us: ATTEMPT_TIMEOUT_US * 3 / 4,
+            timeout: Duration(ATTEMPT_TIMEOUT_US * 3 / 4),
             consent: update.consent,
-        };
-        env.send(from, Endpoint::Node(self.node), packet);
+        });
+        env.send(from, to, Packet::Call { call, shard, body });
         if update.cancels && update.consent.is_some() && self.rng.permille(500) {
-            let cancel = SubscriberRequest::Cancel(update.request.id);
-            let shard = self.shard;
-            env.send(
-                from,
-                Endpoint::Node(self.node),
-                Packet::Subscriber {
-                    shard,
-                    asks: cancel,
-                },
-            );
+            let asks = SubscriberRequest::Cancel(update.request.id);
+            env.send(from, to, Packet::Subscriber { shard, asks });
         }
         let publisher = self.number;
         let event = DistributionEvent::TimedOut { publisher, call };

@@ -408,10 +408,7 @@ impl Subscriber {
         check_state(self.shard, &self.scope, state, env);
         if at < self.delivered {
             let what = format!("u{number} shows {at} after {}", self.delivered);
-            env.check(Err(understudy_protocol::invariants::Violation {
-                invariant: "I12",
-                what,
-            }));
+            env.fail("I12", what);
         }
         self.delivered = at;
     }

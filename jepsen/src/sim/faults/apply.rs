@@ -1,6 +1,7 @@
 //! Executes a fault plan: starts each fault and schedules its end. Faults may overlap. An impossible fault is skipped,
 //! which the trace shows.
 
+use super::links::both_ways;
 use super::{Fault, FaultKind, Undo};
 use crate::sim::event::Event;
 use crate::sim::network::{Endpoint, Noise};
@@ -40,7 +41,7 @@ impl Simulation {
         ));
         match self.apply_fault(number, what) {
             Some(undo) => {
-                self.faults_done += 1;
+                self.env.statistics.faults += 1;
                 self.expect_failover(number);
                 self.undos.insert(number, undo);
                 self.env.after(lasts_us, Event::FaultEnds { fault: number });
@@ -75,7 +76,7 @@ impl Simulation {
             FaultKind::TransferLeadership => {
                 self.managers.transfer_leadership(&mut self.env);
                 self.disturbances.on_election(self.env.now_us());
-                self.faults_done += 1;
+                self.env.statistics.faults += 1;
                 None
             }
             FaultKind::PauseNode { node } => self.pause(node),
@@ -86,7 +87,7 @@ impl Simulation {
             FaultKind::PauseSuccessor => {
                 let rows = self.managers.tables().shards().values();
                 let primaries = rows.into_iter().filter_map(|row| row.primary);
-                let mut nodes = primaries.filter_map(|p| self.env.hosts.get(&p.node).copied());
+                let mut nodes = primaries.filter_map(|p| self.env.host_of(p.node));
                 let node = nodes.find(|node| self.hosts[*node].has_predecessor())?;
                 self.hosts[node].pause();
                 self.repeat_exit_report(node, true);
@@ -105,7 +106,8 @@ impl Simulation {
             }
             FaultKind::Halves { first } => self.halve(&first),
             FaultKind::OneWay { from, to } => {
-                self.partition_one_way(vec![(Endpoint::Node(from), Endpoint::Node(to))])
+                let link = (Endpoint::Node(from), Endpoint::Node(to));
+                self.disconnect(vec![link]).map(Undo::Reconnect)
             }
             FaultKind::SlowLink { from, to, delay_us } => {
                 let (from, to) = (Endpoint::Node(from), Endpoint::Node(to));
@@ -140,12 +142,12 @@ impl Simulation {
                     return None;
                 }
                 self.declare_store_lost(ReplicaId { store, ..replica });
-                self.faults_done += 1;
+                self.env.statistics.faults += 1;
                 None
             }
             FaultKind::ChangeMode => {
                 self.change_modes();
-                self.faults_done += 1;
+                self.env.statistics.faults += 1;
                 None
             }
             FaultKind::Grow => {
@@ -166,20 +168,15 @@ impl Simulation {
                 self.managers.command(delete, &mut self.env);
                 let create = self.env.world.cluster.recreated_namespace();
                 self.managers.command(create, &mut self.env);
-                self.faults_done += 1;
+                self.env.statistics.faults += 1;
                 None
             }
             FaultKind::PrimaryAlone { shard } => {
-                let node = self.primary_of(shard)?;
-                let others = (0..self.hosts.len()).filter(|other| *other != node);
-                let pairs = others.map(|other| (Endpoint::Node(node), Endpoint::Node(other)));
-                self.partition(pairs.collect())
+                self.partition(self.links_to_nodes(self.primary_of(shard)?))
             }
             FaultKind::NodesFromManagers { nodes } => {
-                let managers = self.managers.count();
-                let links_of =
-                    |node| (0..managers).map(move |m| (Endpoint::Node(node), Endpoint::Manager(m)));
-                self.partition(nodes.into_iter().flat_map(links_of).collect())
+                let links = nodes.iter().flat_map(|node| self.links_to_managers(*node));
+                self.partition(links.collect())
             }
             FaultKind::LeaderWithPrimary { shard, returns } => {
                 let manager = self.managers.leader()?;
@@ -189,46 +186,30 @@ impl Simulation {
                 let servers = self.endpoints().into_iter();
                 let others = servers.filter(|p| !inside(p) && !matches!(p, Endpoint::Client(_)));
                 let pairs = others.flat_map(|other| [(leader, other), (primary, other)]);
-                match self.partition(pairs.collect())? {
-                    Undo::Reconnect(pairs) if returns => {
-                        Some(Undo::ReconnectAndElect(pairs, manager))
-                    }
-                    undo => Some(undo),
-                }
+                let links = self.disconnect(both_ways(pairs.collect()))?;
+                Some(match returns {
+                    true => Undo::ReconnectAndElect(links, manager),
+                    false => Undo::Reconnect(links),
+                })
             }
             FaultKind::Flaky {
                 nodes,
                 loss_permille,
             } => {
-                let managers = self.managers.count();
-                let links_of = |node| {
-                    (0..managers).flat_map(move |m| {
-                        let (node, manager) = (Endpoint::Node(node), Endpoint::Manager(m));
-                        [(node, manager), (manager, node)]
-                    })
-                };
-                self.make_lossy(
-                    nodes.into_iter().flat_map(links_of).collect(),
-                    loss_permille,
-                )
+                let links = nodes.iter().flat_map(|node| self.links_to_managers(*node));
+                self.make_lossy(both_ways(links.collect()), loss_permille)
             }
             FaultKind::Flicker {
                 shard,
                 loss_permille,
             } => {
-                let primary = Endpoint::Node(self.primary_of(shard)?);
-                let nodes = (0..self.hosts.len()).map(Endpoint::Node);
-                let managers = self.managers.count();
-                let links_of = |node| (0..managers).map(move |m| (node, Endpoint::Manager(m)));
-                let pairs: Vec<(Endpoint, Endpoint)> = nodes.flat_map(links_of).collect();
-                let of_primary = links_of(primary).flat_map(|(node, m)| [(node, m), (m, node)]);
-                let links = of_primary.collect();
-                match self.partition(pairs)? {
-                    Undo::Reconnect(pairs) => {
-                        Some(Undo::ReconnectLossy(pairs, links, loss_permille))
-                    }
-                    undo => Some(undo),
-                }
+                let lossy = both_ways(self.links_to_managers(self.primary_of(shard)?));
+                let links = (0..self.hosts.len()).flat_map(|node| self.links_to_managers(node));
+                Some(Undo::ReconnectLossy {
+                    links: self.disconnect(both_ways(links.collect()))?,
+                    lossy,
+                    loss_permille,
+                })
             }
             FaultKind::Drain { node } => {
                 self.drain(node, true);
@@ -255,7 +236,7 @@ impl Simulation {
             }
             FaultKind::DiskFails { node } => {
                 self.hosts[node].disk.fail();
-                self.faults_done += 1;
+                self.env.statistics.faults += 1;
                 None
             }
             FaultKind::DiskHangs { node } => {
@@ -277,7 +258,7 @@ impl Simulation {
                     false => {
                         let row = self.managers.tables().shard(self.shard(shard))?;
                         let replica = row.secondaries.first()?;
-                        *self.env.hosts.get(&replica.node)?
+                        self.env.host_of(replica.node)?
                     }
                 };
                 let shard = self.shard(shard);
@@ -285,7 +266,7 @@ impl Simulation {
                     .process
                     .as_mut()?
                     .break_replica(shard, times);
-                self.faults_done += 1;
+                self.env.statistics.faults += 1;
                 None
             }
             FaultKind::LogDiffers { shard, node } => {
@@ -305,7 +286,7 @@ impl Simulation {
             FaultKind::Transfer { shard } => {
                 let shard = self.shard(shard);
                 self.managers.transfer(shard, &mut self.env);
-                self.faults_done += 1;
+                self.env.statistics.faults += 1;
                 None
             }
             FaultKind::NoManagers { paused } => {
@@ -326,10 +307,8 @@ impl Simulation {
                 let row = self.managers.tables().shard(self.shard(shard))?;
                 let primary = self.primary_of(shard)?;
                 let witness = row.witnesses.iter().next()?;
-                let witness = *self.env.hosts.get(&witness.node)?;
-                let managers = (0..self.managers.count()).map(Endpoint::Manager);
-                let pairs = managers.map(|manager| (Endpoint::Node(primary), manager));
-                let partition = self.partition(pairs.collect())?;
+                let witness = self.env.host_of(witness.node)?;
+                let partition = self.partition(self.links_to_managers(primary))?;
                 let crash = self.crash(vec![witness], false)?;
                 Some(Undo::All(vec![partition, crash]))
             }
@@ -360,7 +339,7 @@ impl Simulation {
 
     pub(in crate::sim) fn primary_of(&self, shard: u32) -> Option<usize> {
         let row = self.managers.tables().shard(self.shard(shard))?;
-        self.env.hosts.get(&row.primary?.node).copied()
+        self.env.host_of(row.primary?.node)
     }
 
     pub(super) fn drain(&mut self, node: usize, drain: bool) {

@@ -274,7 +274,7 @@ impl Simulation {
         let random = self.follow_ups.rng.index(self.layout.shards as usize) as u32;
         let shard = trigger.shard.unwrap_or(self.shard(random));
         let row = self.managers.tables().shard(shard)?;
-        let host = |replica: ReplicaId| self.env.hosts.get(&replica.node).copied();
+        let host = |replica: ReplicaId| self.env.host_of(replica.node);
         let primary = row.primary.map(ProcessId::copy).and_then(host)?;
         let replicas = row.copies().filter_map(host);
         let others: Vec<usize> = replicas.filter(|other| *other != primary).collect();

@@ -3,13 +3,13 @@
 //!
 //! The operator declares the old primary's process stopped only if it really is.
 
+use super::links::both_ways;
 use super::undo::Undo;
 use crate::rng::{Purpose, SeededRng};
 use crate::sim::event::Event;
-use crate::sim::network::Endpoint;
 use crate::sim::permanent_fault::BrokenNode;
 use crate::sim::simulation::Simulation;
-use understudy_proto::{ProcessId, ReplicaId, ShardId};
+use understudy_proto::{ProcessId, ShardId};
 use understudy_protocol::tables::{Command, Forced, NodeState, ShardRow};
 
 /// The interval between the operator's checks.
@@ -37,37 +37,23 @@ impl Simulation {
     ) -> Option<Undo> {
         let shard = self.shard(shard);
         let row = self.managers.tables().shard(shard)?;
-        let survivor = *self.env.hosts.get(&row.secondaries.last()?.node)?;
-        let others = (0..self.hosts.len()).filter(|other| *other != survivor);
-        let pairs = others.flat_map(|other| {
-            let (one, other) = (Endpoint::Node(survivor), Endpoint::Node(other));
-            [(one, other), (other, one)]
-        });
+        let survivor = self.env.host_of(row.secondaries.last()?.node)?;
+        let links = self.disconnect(both_ways(self.links_to_nodes(survivor)))?;
         let forcing = ForcedPromotion {
             shard,
             survivor,
             away_us,
             lose,
         };
-        match self.partition_one_way(pairs.collect())? {
-            Undo::Reconnect(pairs) => Some(Undo::ReconnectAndForce(pairs, forcing)),
-            undo => Some(undo),
-        }
+        Some(Undo::ReconnectAndForce(links, forcing))
     }
 
     /// Starts the second half of the fault `LeftAlone`: crashes all other replicas.
     pub(in crate::sim) fn crash_others(&mut self, number: usize, forcing: ForcedPromotion) {
         let row = self.managers.tables().shard(forcing.shard);
-        let complete: Vec<ReplicaId> = row
-            .map(|row| row.complete_replicas().collect())
-            .unwrap_or_default();
-        let hosts = complete
-            .iter()
-            .filter_map(|replica| self.env.hosts.get(&replica.node));
-        let nodes: Vec<usize> = hosts
-            .copied()
-            .filter(|host| *host != forcing.survivor)
-            .collect();
+        let complete = row.into_iter().flat_map(|row| row.complete_replicas());
+        let hosts = complete.filter_map(|replica| self.env.host_of(replica.node));
+        let nodes: Vec<usize> = hosts.filter(|host| *host != forcing.survivor).collect();
         if self.crash(nodes.clone(), false).is_none() {
             return;
         }
@@ -89,10 +75,8 @@ impl Simulation {
     pub(in crate::sim) fn force_beside(&mut self, number: usize, shard: u32) -> Option<Undo> {
         let (index, shard) = (shard, self.shard(shard));
         let row = self.managers.tables().shard(shard)?;
-        let survivor = *self.env.hosts.get(&row.secondaries.last()?.node)?;
+        let survivor = self.env.host_of(row.secondaries.last()?.node)?;
         let primary = self.primary_of(index)?;
-        let managers = (0..self.managers.count()).map(Endpoint::Manager);
-        let pairs = managers.map(|manager| (Endpoint::Node(primary), manager));
         let forcing = ForcedPromotion {
             shard,
             survivor,
@@ -102,7 +86,7 @@ impl Simulation {
         self.forced_promotions.insert(number, forcing);
         self.env
             .after(POLL_US, Event::ConsiderForcing { fault: number });
-        self.partition(pairs.collect())
+        self.partition(self.links_to_managers(primary))
     }
 
     /// Destroys the stores of the crashed nodes, as far as every shard can survive that.
@@ -216,16 +200,20 @@ impl Simulation {
         let primary = row
             .primary
             .filter(|it| is_blocked && !self.is_running(*it))?;
-        let host_of = |copy: ReplicaId| self.hosts.iter().find(|host| host.store == copy.store);
         let silent = broken.filter(|it| it.is_silent).map(|it| it.node);
-        let may_respond = |copy| host_of(copy).is_some_and(|host| Some(host.number) != silent);
+        let may_respond = |copy| {
+            self.host_with(copy)
+                .is_some_and(|it| Some(it.number) != silent)
+        };
         let mut lease_parties = row.witnesses.iter().copied().chain([primary.copy()]);
         if lease_parties.any(may_respond) {
             return None;
         }
         let broken = broken.map(|it| it.node);
         let remaining = row.candidates().filter_map(|copy| {
-            let host = host_of(copy).filter(|host| Some(host.number) != broken)?;
+            let host = self
+                .host_with(copy)
+                .filter(|it| Some(it.number) != broken)?;
             let replica = host.process.as_ref()?.replica(shard)?;
             Some((replica.report().durable, copy))
         });
@@ -244,18 +232,6 @@ impl Simulation {
     }
 
     fn is_running(&self, process: ProcessId) -> bool {
-        let host = self.env.hosts.get(&process.node);
-        let process_there = host.and_then(|host| self.hosts[*host].process.as_ref());
-        process_there.and_then(|there| there.id()) == Some(process)
-    }
-
-    /// Returns whether a forced promotion waits for the replica on `node`, which must not be destroyed then.
-    pub(in crate::sim) fn promotion_needs(
-        row: &ShardRow,
-        host_of: impl Fn(ReplicaId) -> Option<usize>,
-        node: usize,
-    ) -> bool {
-        let chosen = row.forcing().map(|forced| forced.copy);
-        chosen.and_then(host_of) == Some(node)
+        self.process_of(process.node).and_then(|it| it.id()) == Some(process)
     }
 }

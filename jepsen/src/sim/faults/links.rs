@@ -1,15 +1,11 @@
 //! Partitions the simulated network, and makes its links lossy.
 
 use super::Undo;
-use crate::sim::network::Endpoint;
+use crate::sim::network::{Endpoint, Link};
 use crate::sim::simulation::Simulation;
 
 impl Simulation {
-    pub(super) fn make_lossy(
-        &mut self,
-        links: Vec<(Endpoint, Endpoint)>,
-        permille: u32,
-    ) -> Option<Undo> {
+    pub(super) fn make_lossy(&mut self, links: Vec<Link>, permille: u32) -> Option<Undo> {
         for (from, to) in &links {
             self.env.network.set_flaky(*from, *to, Some(permille));
         }
@@ -46,22 +42,36 @@ impl Simulation {
         self.partition(pairs)
     }
 
-    pub(in crate::sim) fn partition(&mut self, pairs: Vec<(Endpoint, Endpoint)>) -> Option<Undo> {
-        self.partition_one_way(
-            pairs
-                .into_iter()
-                .flat_map(|(one, other)| [(one, other), (other, one)])
-                .collect(),
-        )
+    /// Returns the links from the node to all managers.
+    pub(super) fn links_to_managers(&self, node: usize) -> Vec<Link> {
+        let managers = (0..self.managers.count()).map(Endpoint::Manager);
+        managers.map(|to| (Endpoint::Node(node), to)).collect()
     }
 
-    pub(in crate::sim) fn partition_one_way(
-        &mut self,
-        pairs: Vec<(Endpoint, Endpoint)>,
-    ) -> Option<Undo> {
-        for (from, to) in &pairs {
+    /// Returns the links from the node to all other nodes.
+    pub(super) fn links_to_nodes(&self, node: usize) -> Vec<Link> {
+        let others = (0..self.hosts.len()).filter(|other| *other != node);
+        others
+            .map(|to| (Endpoint::Node(node), Endpoint::Node(to)))
+            .collect()
+    }
+
+    /// Disconnects the links in both directions.
+    pub(super) fn partition(&mut self, links: Vec<Link>) -> Option<Undo> {
+        self.disconnect(both_ways(links)).map(Undo::Reconnect)
+    }
+
+    /// Disconnects the links, and returns them unless there are none.
+    pub(super) fn disconnect(&mut self, links: Vec<Link>) -> Option<Vec<Link>> {
+        for (from, to) in &links {
             self.env.network.disconnect(*from, *to);
         }
-        (!pairs.is_empty()).then_some(Undo::Reconnect(pairs))
+        (!links.is_empty()).then_some(links)
     }
+}
+
+pub(super) fn both_ways(links: Vec<Link>) -> Vec<Link> {
+    let each = links.into_iter();
+    each.flat_map(|(from, to)| [(from, to), (to, from)])
+        .collect()
 }

@@ -12,8 +12,7 @@ impl Simulation {
         self.managers.command(lost, &mut self.env);
     }
 
-    /// Revokes the wrong declarations. A command can be lost with a leader, so this is repeated until the tables show
-    /// the result.
+    /// Revokes the wrong declarations.
     pub(in crate::sim) fn revoke_lost_stores(&mut self) {
         let tables = self.managers.tables();
         let lost = self.declared_lost.iter().copied();

@@ -19,7 +19,7 @@ impl Simulation {
                 .candidates()
                 .filter(|replica| self.is_elsewhere(*replica, node));
             others.any(|replica| {
-                let process = self.hosts[self.env.hosts[&replica.node]].process.as_ref();
+                let process = self.process_of(replica.node);
                 process.is_none_or(|it| !it.is_damaged(shard))
             })
         };
@@ -38,10 +38,11 @@ impl Simulation {
         // With a minimum of one, the in-sync set may be about to shrink to the lost replica, and then none could be
         // promoted.
         let min_is_one = |row: &ShardRow| row.min_in_sync == Some(1);
-        let host_of = |replica: ReplicaId| self.env.hosts.get(&replica.node).copied();
         let process = self.hosts[node].process.as_ref();
         self.managers.tables().shards().iter().all(|(shard, row)| {
-            let is_safe = !min_is_one(row) && !Simulation::promotion_needs(row, host_of, node);
+            // A forced promotion waits for the chosen replica.
+            let chosen = row.forcing().and_then(|it| self.env.host_of(it.copy.node));
+            let is_safe = !min_is_one(row) && chosen != Some(node);
             // The node's last heartbeat may still be in flight, and the managers would grant its request to demote a
             // replica.
             let not_demoted =

@@ -1,7 +1,7 @@
 //! Ends faults: each one when its time is over, and all that remain when the cluster heals.
 
 use super::forced_promotion::ForcedPromotion;
-use crate::sim::network::{Endpoint, Noise};
+use crate::sim::network::{Endpoint, Link, Noise};
 use crate::sim::simulation::Simulation;
 
 /// The action that ends a fault.
@@ -11,13 +11,17 @@ pub enum Undo {
     StartManager(usize),
     ResumeNode(usize),
     ResumeManager(usize),
-    Reconnect(Vec<(Endpoint, Endpoint)>),
-    /// Reconnects the first links. The second links then lose this permille of their packets until the cluster heals.
-    ReconnectLossy(Vec<(Endpoint, Endpoint)>, Vec<(Endpoint, Endpoint)>, u32),
+    Reconnect(Vec<Link>),
+    /// Reconnects the links. The `lossy` ones then lose packets until the cluster heals.
+    ReconnectLossy {
+        links: Vec<Link>,
+        lossy: Vec<Link>,
+        loss_permille: u32,
+    },
     /// Reconnects the links and makes this manager the leader.
-    ReconnectAndElect(Vec<(Endpoint, Endpoint)>, usize),
+    ReconnectAndElect(Vec<Link>, usize),
     RemoveNoise(Noise),
-    RemoveLoss(Vec<(Endpoint, Endpoint)>),
+    RemoveLoss(Vec<Link>),
     Undrain(usize),
     Unhang(usize),
     StartOldMachine(usize),
@@ -27,7 +31,7 @@ pub enum Undo {
     All(Vec<Undo>),
     /// Reconnects the links. Then the shard's other replicas crash, and the operator forces the promotion of the
     /// remaining one.
-    ReconnectAndForce(Vec<(Endpoint, Endpoint)>, ForcedPromotion),
+    ReconnectAndForce(Vec<Link>, ForcedPromotion),
     /// Starts the nodes, with empty disks if the fault loses their stores.
     StartOrLose(Vec<usize>, ForcedPromotion),
 }
@@ -65,12 +69,13 @@ impl Simulation {
             Undo::StartManager(manager) => self.managers.restart(manager, &mut self.env),
             Undo::ResumeNode(node) => self.hosts[node].resume(&mut self.env),
             Undo::ResumeManager(manager) => self.managers.resume(manager, &mut self.env),
-            Undo::ReconnectLossy(pairs, links, loss_permille) => {
-                self.undo(Undo::Reconnect(pairs));
-                for (one, other) in links {
-                    let loss = Some(loss_permille);
-                    self.env.network.set_flaky(one, other, loss);
-                }
+            Undo::ReconnectLossy {
+                links,
+                lossy,
+                loss_permille,
+            } => {
+                self.undo(Undo::Reconnect(links));
+                self.make_lossy(lossy, loss_permille);
             }
             Undo::ReconnectAndElect(pairs, manager) => {
                 self.undo(Undo::Reconnect(pairs));
@@ -119,7 +124,7 @@ impl Simulation {
         self.healed = true;
     }
 
-    /// Cancels all drains. A command can be lost with a leader, so this is repeated until the tables show the result.
+    /// Cancels all drains.
     pub(in crate::sim) fn undrain_all(&mut self) {
         let drained: Vec<usize> = (0..self.hosts.len())
             .filter(|node| {

@@ -7,15 +7,15 @@ mod tables_check;
 
 use crate::rng::{Purpose, SeededRng};
 use crate::sim::env::{Clock, Env, wall_ms};
-use crate::sim::event::{Event, Packet};
+use crate::sim::event::{Event, Packet, TablesUpdate};
 use crate::sim::network::Endpoint;
 use crate::sim::setup::NAMESPACES;
 use crate::sim::world::World;
 use former::Former;
 use raft::COMMIT_MAX_US;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use tables_check::{TablesCheck, rows_after};
-use understudy_proto::{ClientId, NodeId, RequestId, ShardId};
+use tables_check::TablesCheck;
+use understudy_proto::{ClientId, RequestId, Revision, ShardId};
 use understudy_protocol::control::{Action, ControlSettings, Controller, Input, Warning};
 use understudy_protocol::tables::{Command, Envelope, SessionState, Tables};
 use understudy_protocol::time::{Duration, Instant};
@@ -184,33 +184,19 @@ impl Managers {
 
     fn execute(&mut self, number: usize, action: Action, env: &mut Env) {
         let from = Endpoint::Manager(number);
-        let to = |id: NodeId, env: &Env| env.endpoint(id);
-        match action {
-            Action::Propose(command) => self.propose(number, None, command, env),
-            Action::RespondToHeartbeat(response) => {
-                if let Some(endpoint) = to(response.process.node, env) {
-                    env.send(from, endpoint, Packet::HeartbeatResponse(response));
-                }
-            }
-            Action::Seal(request) => {
-                if let Some(endpoint) = to(request.to.node, env) {
-                    env.send(from, endpoint, Packet::Seal(request));
-                }
-            }
-            Action::HandOver(request) => {
-                if let Some(endpoint) = to(request.to.node, env) {
-                    env.send(from, endpoint, Packet::HandOver(request));
-                }
-            }
+        let (node, packet) = match action {
+            Action::Propose(command) => return self.propose(number, None, command, env),
             Action::Warn(warning) => {
                 env.clock_was_set |= matches!(warning, Warning::ClockSet { .. });
-                env.note(format_args!("{from} warns {warning:?}"));
+                return env.note(format_args!("{from} warns {warning:?}"));
             }
-            Action::Restart(request) => {
-                if let Some(endpoint) = to(request.process.node, env) {
-                    env.send(from, endpoint, Packet::Restart(request.launch));
-                }
-            }
+            Action::RespondToHeartbeat(it) => (it.process.node, Packet::HeartbeatResponse(it)),
+            Action::Seal(it) => (it.to.node, Packet::Seal(it)),
+            Action::HandOver(it) => (it.to.node, Packet::HandOver(it)),
+            Action::Restart(it) => (it.process.node, Packet::Restart(it.launch)),
+        };
+        if let Some(to) = env.endpoint(node) {
+            env.send(from, to, packet);
         }
     }
 
@@ -246,22 +232,8 @@ impl Managers {
             Packet::Exit(report) => self.step_controller(manager, Input::ExitReport(report), env),
             Packet::Propose { id, command } => self.on_propose(manager, from, id, command, env),
             Packet::Fetch { after } => {
-                let rows = rows_after(&self.members[manager].tables, after);
-                if let Some(rows) = rows {
-                    let ended_clients = self.ended_clients(manager);
-                    let first = self.members[manager]
-                        .tables
-                        .namespace_by_name(NAMESPACES[0]);
-                    let growing = first.filter(|_| env.world.growth.is_some());
-                    let packet = Packet::Rows {
-                        layout: growing.map(|it| it.layout()),
-                        after,
-                        version: self.members[manager].tables.version(),
-                        rows,
-                        ended_clients,
-                        feature_level: self.members[manager].tables.feature_level(),
-                    };
-                    env.send(Endpoint::Manager(manager), from, packet);
+                if let Some(update) = self.tables_after(manager, after, env) {
+                    env.send(Endpoint::Manager(manager), from, Packet::Tables(update));
                 }
             }
             Packet::Locate { call, shard } => {
@@ -275,6 +247,27 @@ impl Managers {
             }
             _ => {}
         }
+    }
+
+    /// Returns the changes to the manager's tables after a revision, if there are any.
+    fn tables_after(&mut self, manager: usize, after: Revision, env: &Env) -> Option<TablesUpdate> {
+        if self.members[manager].tables.revision() <= after {
+            return None;
+        }
+        let ended_clients = self.ended_clients(manager);
+        let tables = &self.members[manager].tables;
+        let rows = tables.shards().iter();
+        let changed = rows.filter(|(_, row)| row.revision > after);
+        let first = tables.namespace_by_name(NAMESPACES[0]);
+        let growing = first.filter(|_| env.world.growth.is_some());
+        Some(TablesUpdate {
+            after,
+            version: tables.version(),
+            rows: changed.map(|(shard, row)| (*shard, row.clone())).collect(),
+            ended_clients,
+            feature_level: tables.feature_level(),
+            layout: growing.map(|it| it.layout()),
+        })
     }
 
     /// Returns the clients that a real node would refuse by this manager's tables. The tables drop a closed session when the
@@ -326,7 +319,7 @@ impl Managers {
                 .into_iter()
                 .chain(row.secondaries.iter().map(|c| c.node))
         });
-        nodes.filter_map(|id| env.hosts.get(&id).copied()).collect()
+        nodes.filter_map(|id| env.host_of(id)).collect()
     }
 
     // ---- faults
@@ -452,10 +445,6 @@ impl Managers {
         if let Some(leader) = self.leader {
             self.propose(leader, Some(id), command, env);
         }
-    }
-
-    pub fn endpoint_of(&self, manager: usize) -> Endpoint {
-        self.members[manager].endpoint()
     }
 }
 

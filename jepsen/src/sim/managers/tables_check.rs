@@ -49,7 +49,7 @@ impl TablesCheck {
             let applied = tables.apply(index, envelope);
             if applied != self.results[at] {
                 let what = format!("the command {index} came to something else at another manager");
-                env.check(Err(violation(what)));
+                env.fail("I11", what);
             }
             return applied;
         }
@@ -84,7 +84,7 @@ impl TablesCheck {
                 .is_some_and(|row| row.revision != revision)
             {
                 let what = format!("a stale change of the row of shard {shard} was made");
-                env.check(Err(violation(what)));
+                env.fail("I11", what);
             }
         }
         self.check_changes(tables, index, envelope, &applied, promotions, env);
@@ -106,13 +106,13 @@ impl TablesCheck {
         }
         env.note(format_args!("TABLES {index} {}", brief(&envelope.command)));
         if let Some(fault) = invariants::violations(tables).into_iter().next() {
-            env.check(Err(violation(fault)));
+            env.fail("I11", fault);
         }
         for promotion in promotions {
             let row = tables.shard(promotion.shard);
             if row.and_then(|row| row.primary) == Some(promotion.promoted) {
                 let forced = row.is_some_and(|row| row.forced == Some(promotion.epoch));
-                env.forced += u64::from(forced);
+                env.statistics.forced += u64::from(forced);
                 promotion.check(env);
             }
         }
@@ -164,12 +164,12 @@ impl TablesCheck {
         match Tables::decode(&tables.encode()) {
             Ok(decoded) => {
                 if decoded != *tables {
-                    env.check(Err(violation("a snapshot gives other tables".to_string())));
+                    env.fail("I11", "a snapshot gives other tables".to_string());
                 }
                 decoded
             }
             Err(error) => {
-                env.check(Err(violation(error.to_string())));
+                env.fail("I11", error.to_string());
                 tables.clone()
             }
         }
@@ -221,10 +221,10 @@ fn on_row(shard: ShardId, entry: &ShardRow, env: &mut Env) {
         row.primary = old.and_then(|old| old.primary);
     }
     let changes_mode = old.is_some_and(|old| old.in_sync.is_some() != entry.is_in_sync());
-    env.mode_changes += u64::from(changes_mode);
+    env.statistics.mode_changes += u64::from(changes_mode);
     if let Some(kind) = moment(old, &row) {
         let entered = old.and_then(|old| row.secondaries.difference(&old.secondaries).next());
-        let node = entered.and_then(|replica| env.hosts.get(&replica.node).copied());
+        let node = entered.and_then(|replica| env.host_of(replica.node));
         env.trigger(kind, Some(shard), node);
     }
     env.note(format_args!("ROW s{shard} {}", brief_row(entry)));
@@ -232,13 +232,6 @@ fn on_row(shard: ShardId, entry: &ShardRow, env: &mut Env) {
     env.check(checked);
     if env.invariants.primary_lacks_acked(shard) {
         env.near_miss_us = Some(env.now_us());
-    }
-}
-
-fn violation(what: String) -> Violation {
-    Violation {
-        invariant: "I11",
-        what,
     }
 }
 
@@ -362,14 +355,6 @@ fn promotion(change: &RowChange, tables: &Tables) -> Option<Promotion> {
         sealed: sealed.clone(),
         candidates: row.promotable().collect(),
     })
-}
-
-/// Returns the rows that changed after a revision, or `None` if nothing in the tables changed.
-pub fn rows_after(tables: &Tables, after: Revision) -> Option<Vec<(ShardId, ShardRow)>> {
-    let rows = tables.shards().iter();
-    let changed = rows.filter(|(_, row)| row.revision > after);
-    let changed = changed.map(|(shard, row)| (*shard, row.clone()));
-    (tables.revision() > after).then(|| changed.collect())
 }
 
 fn brief(command: &Command) -> String {

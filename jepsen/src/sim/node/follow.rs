@@ -34,7 +34,7 @@ impl Running {
         request: SubscriberRequest,
         platform: &mut Platform,
     ) {
-        let caller = self.add_call(PendingCall::Subscriber { endpoint: from });
+        let caller = self.add_call(PendingCall::Subscriber(from));
         let input = Input::Subscriber(SubscriberCall { caller, request });
         if !self.step(shard, input, platform) {
             let failure = self.not_primary(shard);
@@ -48,7 +48,7 @@ impl Running {
         response: Result<SubscriberReply, Failure>,
         platform: &mut Platform,
     ) {
-        if let Some(PendingCall::Subscriber { endpoint }) = self.pending_calls.remove(&caller) {
+        if let Some(PendingCall::Subscriber(endpoint)) = self.pending_calls.remove(&caller) {
             platform.send(endpoint, Packet::SubscriberResponse(response));
         }
     }

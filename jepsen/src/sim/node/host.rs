@@ -100,14 +100,19 @@ impl Host {
     pub fn stop(&mut self, env: &mut Env) {
         self.held_down += 1;
         env.note(format_args!("{} IS TOLD TO STOP", self.endpoint()));
+        self.with_process(env, |process, platform| process.stop(platform));
+    }
+
+    /// Lets the process, if one runs, handle an event.
+    fn with_process(&mut self, env: &mut Env, handle: impl FnOnce(&mut Process, &mut Platform)) {
+        let mut platform = Platform {
+            node: self.number,
+            clock: self.clock,
+            disk: &mut self.disk,
+            env,
+        };
         if let Some(process) = &mut self.process {
-            let platform = Platform {
-                node: self.number,
-                clock: self.clock,
-                disk: &mut self.disk,
-                env,
-            };
-            process.stop(&platform);
+            handle(process, &mut platform);
         }
     }
 
@@ -164,37 +169,24 @@ impl Host {
     }
 
     pub fn on_packet(&mut self, from: Endpoint, packet: Packet, env: &mut Env) {
-        let Some(process) = &mut self.process else {
-            return;
-        };
-        let mut platform = Platform {
-            node: self.number,
-            clock: self.clock,
-            disk: &mut self.disk,
-            env: &mut *env,
-        };
-        process.on_packet(from, packet, &mut platform);
-        self.after_event(env);
+        if self.process.is_some() {
+            self.with_process(env, |it, platform| it.on_packet(from, packet, platform));
+            self.after_event(env);
+        }
     }
 
     pub fn on_event(&mut self, run: u64, what: NodeEvent, env: &mut Env) {
-        let Some(process) = self.process.as_mut().filter(|process| process.run == run) else {
+        if self.process.as_ref().is_none_or(|it| it.run != run) {
             return;
-        };
-        let mut platform = Platform {
-            node: self.number,
-            clock: self.clock,
-            disk: &mut self.disk,
-            env: &mut *env,
-        };
+        }
         match what {
             NodeEvent::Tick => {
-                process.on_tick(&mut platform);
+                self.with_process(env, Process::on_tick);
                 self.after(TICK_US * env.tick_factor, NodeEvent::Tick, env);
             }
             NodeEvent::Persisted { shard, number } => {
-                platform.disk.unreported -= 1;
-                process.on_persisted(shard, number, &mut platform);
+                self.disk.unreported -= 1;
+                self.with_process(env, |it, platform| it.on_persisted(shard, number, platform));
             }
             NodeEvent::Synced { batches } => self.on_synced(batches, env),
         }
@@ -204,18 +196,10 @@ impl Host {
     fn on_synced(&mut self, batches: usize, env: &mut Env) {
         let Some(replica) = self.copy() else { return };
         for batch in self.disk.end_sync(replica, batches, env) {
-            env.note(format_args!(
-                "{} durable s{} batch {}",
-                self.endpoint(),
-                batch.shard,
-                batch.number
-            ));
+            let (node, shard, number) = (self.endpoint(), batch.shard, batch.number);
+            env.note(format_args!("{node} durable s{shard} batch {number}"));
             // The data threads are notified slightly later, in order.
-            let what = NodeEvent::Persisted {
-                shard: batch.shard,
-                number: batch.number,
-            };
-            self.after(20, what, env);
+            self.after(20, NodeEvent::Persisted { shard, number }, env);
         }
     }
 

@@ -11,13 +11,16 @@ mod leave;
 mod links;
 mod platform;
 mod process;
+mod reads;
 mod running;
 mod scrub;
 mod seals;
 mod start_check;
 mod step;
+mod tables;
 mod transactions;
 
 pub use host::Host;
 #[cfg(test)]
 pub use links::STALLS_SPLITS;
+pub use process::Process;

@@ -2,11 +2,14 @@
 
 use super::disk::Disk;
 use super::links::Links;
+use super::running::INTERVAL;
 use crate::sim::env::{Clock, Env};
 use crate::sim::event::Packet;
+use crate::sim::faults::Moment;
 use crate::sim::network::Endpoint;
 use understudy_proto::{Epoch, ShardId};
 use understudy_protocol::control::NodeControl;
+use understudy_protocol::invariants::{Checked, Invariants};
 use understudy_protocol::shard::effect::{self, Context};
 use understudy_protocol::testing::{KnownClients, TestFunctions};
 use understudy_protocol::time::{ClusterTime, Duration, Instant};
@@ -28,6 +31,11 @@ impl Platform<'_> {
         self.env.wall_ms_of(Endpoint::Node(self.node))
     }
 
+    /// Returns whether the disk is idle, or has completed a sync within two heartbeat intervals.
+    pub fn disk_makes_progress(&mut self) -> bool {
+        self.disk.makes_progress(self.env.now_us(), INTERVAL.0 * 2)
+    }
+
     pub fn send(&mut self, to: Endpoint, packet: Packet) {
         let to = match to {
             Endpoint::Manager(index) if self.env.former_node == Some(self.node) => {
@@ -36,6 +44,22 @@ impl Platform<'_> {
             to => to,
         };
         self.env.send(Endpoint::Node(self.node), to, packet);
+    }
+
+    /// Runs one check of the invariants, and records its violation.
+    pub fn verify(&mut self, check: impl FnOnce(&mut Invariants) -> Checked) {
+        let checked = check(&mut self.env.invariants);
+        self.env.check(checked);
+    }
+
+    /// Adds a line to the trace.
+    pub fn note(&mut self, line: std::fmt::Arguments<'_>) {
+        self.env.note(line);
+    }
+
+    /// Records a moment of this node's replica, to which follow-up faults may react.
+    pub fn trigger(&mut self, moment: Moment, shard: ShardId) {
+        self.env.trigger(moment, Some(shard), Some(self.node));
     }
 }
 

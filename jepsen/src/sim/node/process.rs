@@ -3,7 +3,7 @@
 //! All decisions are made in `protocol`. This module only connects them to the simulation.
 
 use super::platform::Platform;
-use super::running::Running;
+use super::running::{Running, Tenure};
 use crate::rng::SeededRng;
 use crate::sim::env::{Env, wall_ms};
 use crate::sim::event::Packet;
@@ -11,7 +11,7 @@ use crate::sim::network::Endpoint;
 use crate::sim::releases::Releases;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{
-    ClientId, Epoch, ProcessId, ReplicaId, RequestId, Revision, Sequence, ShardId, StoreId,
+    ClientId, ProcessId, ReplicaId, RequestId, Revision, Sequence, ShardId, StoreId,
 };
 use understudy_protocol::control::message::{AssignmentRequest, Condition, ExitReport};
 use understudy_protocol::features::FeatureLevel;
@@ -164,9 +164,8 @@ impl Process {
         running.is_some_and(|running| running.control.knows_lease())
     }
 
-    /// Returns the epoch in which the process serves as the shard's primary, and the time at which serving began.
-    pub fn serves_since(&self, shard: ShardId) -> Option<(Epoch, u64)> {
-        self.running()?.serving.get(&shard).copied()
+    pub fn tenure(&self, shard: ShardId) -> Option<Tenure> {
+        self.running()?.tenures.get(&shard).copied()
     }
 
     pub fn on_tick(&mut self, platform: &mut Platform) {
@@ -284,20 +283,9 @@ impl Process {
                 self.state.end_if(must_exit);
             }
             (State::Running(running), packet) => running.on_packet(from, packet, platform),
-            (
-                _,
-                Packet::Execute { call, .. }
-                | Packet::Read { call, .. }
-                | Packet::QueryOutcome { call, .. },
-            ) => {
-                let failure = Failure::no(Reason::Starting, "the process registers");
-                platform.send(
-                    from,
-                    Packet::Answered {
-                        call,
-                        response: Err(failure),
-                    },
-                );
+            (_, Packet::Call { call, .. }) => {
+                let response = Err(Failure::no(Reason::Starting, "the process registers"));
+                platform.send(from, Packet::Answered { call, response });
             }
             _ => {}
         }
@@ -332,9 +320,7 @@ impl Process {
                 return;
             }
         };
-        platform
-            .env
-            .note(format_args!("n{} is {id}", self.node + 1));
+        platform.note(format_args!("n{} is {id}", self.node + 1));
         platform.env.hosts.insert(id.node, self.node);
         platform.env.registered.insert(self.node, id.copy());
         let mut running = Running::new(id, platform);

@@ -1,8 +1,8 @@
 //! A registered process of a simulated node. Like the data threads of a real node, it feeds inputs to the replicas. It
 //! also runs the node's side of heartbeats and leases. `step` executes the replicas' effects. Client calls are in
-//! `calls`, and the managers' requests to replicas in `seals`.
+//! `calls` and `reads`, the managers' requests to replicas in `seals`, and changes of the tables in `tables`.
 
-use super::calls::PendingCall;
+use super::calls::{Origin, PendingCall};
 use super::damage::Damage;
 use super::grants::WitnessGrants;
 use super::leave::Shutdown;
@@ -12,14 +12,13 @@ use super::scrub::Scrubs;
 use super::start_check::check_at_start;
 use crate::sim::env::Env;
 use crate::sim::event::Packet;
-use crate::sim::faults::Moment;
 use crate::sim::network::Endpoint;
 use crate::sim::setup::Cluster;
-use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::{ClientId, Epoch, ProcessId, Revision, ShardId};
-use understudy_protocol::assignment::Assignment;
+use std::collections::BTreeMap;
+use understudy_proto::{Epoch, ProcessId, Revision, ShardId};
 use understudy_protocol::control::message::HeartbeatResponse;
 use understudy_protocol::control::{Arrival, HeartbeatFollowUp, NodeControl};
+use understudy_protocol::invariants::Serving;
 use understudy_protocol::pace::SnapshotPace;
 use understudy_protocol::replicas::Replicas;
 use understudy_protocol::shard::Settings;
@@ -29,7 +28,6 @@ use understudy_protocol::store::StoreError;
 use understudy_protocol::tables::ShardRow;
 use understudy_protocol::testing::KnownClients;
 use understudy_protocol::time::{Duration, Instant};
-use understudy_protocol::transaction::Layout;
 
 /// The heartbeat interval.
 pub(super) const INTERVAL: Duration = Duration::from_millis(100);
@@ -40,24 +38,34 @@ pub struct Running {
     pub control: NodeControl,
     pub copies: Replicas,
     pub rows: BTreeMap<ShardId, ShardRow>,
+    /// The revision of the tables that `rows` and `clients` reflect.
     pub known_revision: Revision,
     pub clients: KnownClients,
     pub links: Links,
+    /// The newest revision that a heartbeat response has named.
     latest_revision: Revision,
     pub pending_calls: BTreeMap<Caller, PendingCall>,
     pub last_caller: u64,
-    /// The epoch in which the last stepped replica served, and whether it held a lease.
-    pub served_as: (Option<Epoch>, bool),
+    /// The role of the replica that was stepped last, against which its responses are checked.
+    pub served_as: Serving,
     pub(super) grants: WitnessGrants,
+    /// True after a failure of the disk, which ends the process.
     pub failed: bool,
     pub began_us: u64,
     pub(super) scrubs: Scrubs,
-    /// For each shard served as primary, the epoch and the time at which serving began.
-    pub serving: BTreeMap<ShardId, (Epoch, u64)>,
+    /// The shards that this process serves as primary.
+    pub tenures: BTreeMap<ShardId, Tenure>,
     /// The size of each in-sync set at the last commit.
     pub(super) committed_with: BTreeMap<ShardId, usize>,
     pub damage: Damage,
     pub shutdown: Shutdown,
+}
+
+/// The epoch in which a process serves a shard as primary, and the time at which serving began.
+#[derive(Clone, Copy, Debug)]
+pub struct Tenure {
+    pub epoch: Epoch,
+    pub since_us: u64,
 }
 
 impl Running {
@@ -85,12 +93,12 @@ impl Running {
             latest_revision: Revision::ZERO,
             pending_calls: BTreeMap::new(),
             last_caller: 0,
-            served_as: (None, false),
+            served_as: Serving::default(),
             grants: WitnessGrants::default(),
             failed: false,
             began_us: env.now_us(),
             scrubs: Scrubs::default(),
-            serving: BTreeMap::new(),
+            tenures: BTreeMap::new(),
             committed_with: BTreeMap::new(),
             damage: Damage::default(),
             shutdown: Shutdown::default(),
@@ -121,9 +129,7 @@ impl Running {
     pub fn open(&mut self, shard: ShardId, platform: &mut Platform) {
         match platform.disk.store.open_shard(shard) {
             Err(error) => {
-                platform
-                    .env
-                    .note(format_args!("{} cannot open s{shard}: {error}", self.id));
+                platform.note(format_args!("{} cannot open s{shard}: {error}", self.id));
                 self.failed = true;
             }
             Ok(saved) => {
@@ -137,14 +143,9 @@ impl Running {
 
     /// Checks that a replica opens with all its durable records.
     fn check_opened(&self, shard: ShardId, platform: &mut Platform) {
-        let durable = self
-            .copies
-            .get(shard)
-            .map(|replica| replica.report().durable);
-        let durable = durable.unwrap_or_default();
-        let replica = self.id.copy();
-        let checked = platform.env.invariants.on_opened(replica, shard, durable);
-        platform.env.check(checked);
+        let replica = self.copies.get(shard);
+        let durable = replica.map(|it| it.report().durable).unwrap_or_default();
+        platform.verify(|it| it.on_opened(self.id.copy(), shard, durable));
     }
 
     pub fn on_tick(&mut self, platform: &mut Platform) {
@@ -182,9 +183,7 @@ impl Running {
                 Ok(_) => "IS OPENED AGAIN",
                 Err(_) => "CANNOT BE OPENED",
             };
-            platform
-                .env
-                .note(format_args!("{} s{shard} {how}", self.id));
+            platform.note(format_args!("{} s{shard} {how}", self.id));
             if saved.is_err() {
                 self.record_damage(shard, platform);
             }
@@ -204,9 +203,7 @@ impl Running {
 
     fn heartbeat(&mut self, platform: &mut Platform) {
         let now = platform.now();
-        let progress = platform
-            .disk
-            .makes_progress(platform.env.now_us(), INTERVAL.0 * 2);
+        let progress = platform.disk_makes_progress();
         let wall = platform.wall_ms();
         if let Some((manager, request)) = self.control.next_heartbeat(now, wall, progress)
             && let Some(endpoint) = platform.env.endpoint(manager)
@@ -238,16 +235,11 @@ impl Running {
             store_lost: _,
             registration_floor_ms: _,
         } = follow_up;
-        self.latest_revision = self
-            .latest_revision
-            .max(tables_revision.unwrap_or_default());
-        if self.latest_revision > self.known_revision {
-            platform.send(
-                from,
-                Packet::Fetch {
-                    after: self.known_revision,
-                },
-            );
+        let named = tables_revision.unwrap_or_default();
+        self.latest_revision = self.latest_revision.max(named);
+        let after = self.known_revision;
+        if self.latest_revision > after {
+            platform.send(from, Packet::Fetch { after });
         }
         for (shard, revision) in deletable {
             self.step(shard, Input::Delete { revision }, platform);
@@ -262,156 +254,48 @@ impl Running {
                     self.on_peer_shutdown(host, stage);
                 }
             }
-            Packet::Shard { shard, mut message } => {
-                if let Message::Transaction(relayed) = &mut message
-                    && relayed.route.on_arrival()
-                {
-                    return self.route_to_shard(shard, message, platform);
-                }
-                let Endpoint::Node(host) = from else { return };
-                let sender = platform
-                    .env
-                    .hosts
-                    .iter()
-                    .find(|(_, h)| **h == host)
-                    .map(|(id, _)| *id);
-                if let Some(from) = sender {
-                    // A message between shards says nothing about the link: it may be an echo, or come from this process.
-                    if !matches!(message, Message::Transaction(_)) {
-                        self.control
-                            .received(from, Arrival::Message, platform.now());
-                    }
-                    self.step(shard, Input::Message { from, message }, platform);
-                }
-            }
-            // A response meant for the previous process may start after the known revision, and would leave a gap.
-            Packet::Rows {
-                after,
-                version,
-                rows,
-                ended_clients: ended,
-                feature_level,
-                layout,
-            } if after <= self.known_revision => {
-                // A real node never follows older tables than its previous process did. Only a growth depends on that.
-                if platform.env.world.growth.is_some() && version < platform.disk.tables_version {
-                    return;
-                }
-                platform.disk.tables_version = platform.disk.tables_version.max(version);
-                platform.disk.keep_feature_level(feature_level);
-                self.on_rows(version.revision, rows, ended, layout, platform);
-            }
+            Packet::Shard { shard, message } => self.on_message(from, shard, message, platform),
+            Packet::Tables(update) => self.on_tables(update, platform),
             Packet::Seal(request) if request.to == self.id => self.on_seal(from, request, platform),
             Packet::HandOver(request) if request.to == self.id => {
                 self.on_hand_over(from, request, platform);
             }
-            Packet::Execute {
-                call,
-                shard,
-                request,
-                copies,
-                timeout_us,
-                consent,
-            } => {
-                let deadline = platform.now() + Duration(timeout_us);
-                let args = (request, copies, deadline, consent);
-                self.on_execute(from, call, shard, args, platform);
+            Packet::Call { call, shard, body } => {
+                let origin = Origin {
+                    endpoint: from,
+                    call,
+                    shard,
+                };
+                self.on_call(origin, body, platform);
             }
             Packet::Subscriber { shard, asks } => self.on_subscriber(from, shard, asks, platform),
             Packet::Follow(request) => self.on_follow(from, request, platform),
-            Packet::QueryOutcome {
-                call,
-                shard,
-                id,
-                fence,
-            } => self.on_query_outcome(from, call, (shard, id), fence, platform),
-            Packet::Read {
-                call,
-                shard,
-                keys,
-                level,
-                freshness: None,
-                ..
-            } => self.on_read(from, call, shard, (keys, level), platform),
-            Packet::Read {
-                call,
-                shard,
-                keys,
-                prefix,
-                freshness: Some((freshness, timeout_us)),
-                ..
-            } => {
-                let deadline = platform.now() + Duration(timeout_us);
-                self.on_fresh_read(
-                    from,
-                    call,
-                    shard,
-                    (keys, freshness, deadline),
-                    prefix,
-                    platform,
-                );
-            }
             _ => {}
         }
     }
 
-    fn on_rows(
+    fn on_message(
         &mut self,
-        revision: Revision,
-        rows: Vec<(ShardId, ShardRow)>,
-        ended: BTreeSet<ClientId>,
-        layout: Option<Layout>,
+        from: Endpoint,
+        shard: ShardId,
+        mut message: Message,
         platform: &mut Platform,
     ) {
-        if revision <= self.known_revision {
+        if let Message::Transaction(relayed) = &mut message
+            && relayed.route.on_arrival()
+        {
+            return self.route_to_shard(shard, message, platform);
+        }
+        let mut hosts = platform.env.hosts.iter();
+        let Some((&from, _)) = hosts.find(|(_, host)| Endpoint::Node(**host) == from) else {
             return;
+        };
+        // A message between shards says nothing about the link: it may be an echo, or come from this process.
+        if !matches!(message, Message::Transaction(_)) {
+            let now = platform.now();
+            self.control.received(from, Arrival::Message, now);
         }
-        self.known_revision = revision;
-        self.clients.ended = ended;
-        self.clients.revision = revision;
-        let heirs = rows.iter().map(|(shard, row)| (*shard, row.heirs.clone()));
-        self.clients.heirs.extend(heirs);
-        let replaced = layout.map_or_else(Vec::new, |it| self.set_layout(it, platform));
-        for (shard, row) in rows {
-            let assignment = row.assignment(self.id.copy());
-            if self.copies.must_open(shard, &assignment) {
-                self.open(shard, platform);
-            }
-            self.rows.insert(shard, row);
-            self.step(shard, Input::Assignment(Box::new(assignment)), platform);
-        }
-        for shard in replaced {
-            let deleted = Box::new(Assignment::for_deleted(revision));
-            self.step(shard, Input::Assignment(deleted), platform);
-        }
-        self.control.on_tables_applied(revision, false);
-    }
-
-    /// Follows the layout of the namespace that grows. If the layout is new, returns the shards of all earlier ones.
-    fn set_layout(&mut self, layout: Layout, platform: &mut Platform) -> Vec<ShardId> {
-        if self.clients.layout.replace(layout) == Some(layout) {
-            return Vec::new();
-        }
-        let (env, clients) = (&mut *platform.env, &mut self.clients);
-        for shard in (0..layout.shards).map(|index| layout.shard(index)) {
-            let cluster = &env.world.cluster;
-            clients
-                .conflict_policies
-                .insert(shard, cluster.conflicts[0]);
-            clients
-                .replication_formats
-                .insert(shard, cluster.formats[0]);
-        }
-        let replaced = Vec::from_iter(env.splits.range(..layout.first).map(|(shard, _)| *shard));
-        for shard in &replaced {
-            self.rows.remove(shard);
-            self.damage.cancel(*shard);
-            clients.heirs.remove(shard);
-        }
-        if !replaced.is_empty() {
-            env.trigger(Moment::Adopts, None, Some(platform.node));
-        }
-        replaced
+        self.step(shard, Input::Message { from, message }, platform);
     }
 }
 

@@ -70,6 +70,6 @@ impl Running {
             return env.fail("SCRUB", what);
         }
         let same = results.values().filter(|it| **it == ScrubbedReplica::Same);
-        env.pages_matched += same.count() as u64;
+        env.statistics.compared += same.count() as u64;
     }
 }

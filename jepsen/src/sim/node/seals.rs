@@ -7,11 +7,19 @@ use super::running::Running;
 use crate::sim::event::Packet;
 use crate::sim::faults::Moment;
 use crate::sim::network::Endpoint;
+use understudy_proto::ShardId;
 use understudy_protocol::control::message::{
     Claim, HandOverOutcome, HandOverRequest, HandOverResponse, SealOutcome, SealRequest,
     SealResponse,
 };
 use understudy_protocol::shard::effect::{self, Caller, Input, SealedReplica};
+
+/// The request to which a promise responds.
+#[derive(PartialEq)]
+enum Purpose {
+    Seal,
+    HandOver,
+}
 
 impl Running {
     pub fn on_seal(&mut self, from: Endpoint, request: SealRequest, platform: &mut Platform) {
@@ -27,10 +35,7 @@ impl Running {
         for seal in request.seals {
             let (claim, grace) = (seal.claim(), seal.grace(request.longest));
             let (shard, epoch) = (claim.shard, claim.epoch);
-            let caller = self.add_call(PendingCall::Seal {
-                endpoint: from,
-                claim,
-            });
+            let caller = self.add_call(PendingCall::Seal(from, claim));
             let input = Input::Seal(effect::Seal {
                 caller,
                 epoch,
@@ -52,10 +57,7 @@ impl Running {
     ) {
         let deadline = platform.now() + request.limit;
         for hand_over in request.hand_overs {
-            let caller = self.add_call(PendingCall::HandOver {
-                endpoint: from,
-                hand_over,
-            });
+            let caller = self.add_call(PendingCall::HandOver(from, hand_over));
             match self.copies.hand_over(&hand_over, caller, deadline) {
                 Some(input) => drop(self.step(hand_over.shard, input, platform)),
                 None => drop(self.pending_calls.remove(&caller)),
@@ -78,64 +80,51 @@ impl Running {
     }
 
     pub fn on_sealed(&mut self, caller: Caller, response: SealedReplica, platform: &mut Platform) {
-        let Some(pending) = self.pending_calls.remove(&caller) else {
-            return;
-        };
-        if let SealedReplica::Promised {
+        match self.pending_calls.remove(&caller) {
+            Some(PendingCall::Seal(manager, claim)) => {
+                self.check_promise(claim.shard, response, Purpose::Seal, platform);
+                self.respond_to_seal(manager, claim, SealOutcome::of(Some(response)), platform);
+            }
+            Some(PendingCall::HandOver(manager, hand_over)) => {
+                self.check_promise(hand_over.shard, response, Purpose::HandOver, platform);
+                let response = HandOverResponse {
+                    from: self.id,
+                    hand_overs: vec![(hand_over, HandOverOutcome::of(response))],
+                };
+                platform.send(manager, Packet::HandOverResponse(response));
+            }
+            _ => {}
+        }
+    }
+
+    fn check_promise(
+        &self,
+        shard: ShardId,
+        response: SealedReplica,
+        purpose: Purpose,
+        platform: &mut Platform,
+    ) {
+        let SealedReplica::Promised {
             epoch,
             position,
             complete,
         } = response
-        {
-            let shard = match &pending {
-                PendingCall::Seal { claim, .. } => claim.shard,
-                PendingCall::HandOver { hand_over, .. } => hand_over.shard,
-                PendingCall::Client { shard, .. } | PendingCall::Read { shard, .. } => *shard,
-                PendingCall::Subscriber { .. } => return,
-            };
-            let row = self.rows.get(&shard);
-            if row.is_some_and(|row| row.children.is_some()) {
-                let node = Some(platform.node);
-                platform
-                    .env
-                    .trigger(Moment::ParentSealed, Some(shard), node);
-            }
-            if complete {
-                let interval = self.control.interval();
-                let offered =
-                    self.damage
-                        .check_offer(self.id, shard, row, interval, platform.now());
-                platform.env.check(offered);
-            }
-            // A primary that hands over has the whole log, whatever its state.
-            if complete || matches!(pending, PendingCall::HandOver { .. }) {
-                let replica = self.id.copy();
-                let follows = row.is_some_and(|row| row.epoch >= epoch);
-                let checked = platform
-                    .env
-                    .invariants
-                    .on_sealed(replica, shard, epoch, position, follows);
-                platform.env.check(checked);
-            }
+        else {
+            return;
+        };
+        let row = self.rows.get(&shard);
+        if row.is_some_and(|row| row.children.is_some()) {
+            platform.trigger(Moment::ParentSealed, shard);
         }
-        match pending {
-            PendingCall::Seal { endpoint, claim } => {
-                self.respond_to_seal(endpoint, claim, SealOutcome::of(Some(response)), platform);
-            }
-            PendingCall::HandOver {
-                endpoint,
-                hand_over,
-            } => {
-                let hand_overs = vec![(hand_over, HandOverOutcome::of(response))];
-                let response = HandOverResponse {
-                    from: self.id,
-                    hand_overs,
-                };
-                platform.send(endpoint, Packet::HandOverResponse(response));
-            }
-            PendingCall::Client { .. }
-            | PendingCall::Read { .. }
-            | PendingCall::Subscriber { .. } => {}
+        if complete {
+            let (interval, now) = (self.control.interval(), platform.now());
+            let offered = self.damage.check_offer(self.id, shard, row, interval, now);
+            platform.env.check(offered);
+        }
+        // A primary that hands over has the whole log, whatever its state.
+        if complete || purpose == Purpose::HandOver {
+            let follows = row.is_some_and(|row| row.epoch >= epoch);
+            platform.verify(|it| it.on_sealed(self.id.copy(), shard, epoch, position, follows));
         }
     }
 }

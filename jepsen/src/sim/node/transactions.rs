@@ -39,10 +39,8 @@ impl Running {
         platform: &mut Platform,
     ) {
         if let Message::Transaction(message) = &message {
-            let invariants = &mut platform.env.invariants;
-            let checked =
-                invariants.on_transaction_message(self.id, shard, self.served_as, to, message);
-            platform.env.check(checked);
+            let (id, serving) = (self.id, self.served_as);
+            platform.verify(|it| it.on_transaction_message(id, shard, serving, to, message));
         }
         self.route_to_shard(to, message, platform);
     }
@@ -110,9 +108,7 @@ impl Running {
             }
             if epoch == Some(record.position.epoch) {
                 let (id, record) = (self.id, Described(record));
-                platform
-                    .env
-                    .note(format_args!("{id} s{shard} LOGS {record}"));
+                platform.note(format_args!("{id} s{shard} LOGS {record}"));
             }
         }
     }

@@ -75,7 +75,7 @@ impl Simulation {
         }
         self.env
             .note(format_args!("{from} -> {to} {}", packet.brief()));
-        let may_grant = matches!(packet, Packet::HeartbeatResponse(_) | Packet::Rows { .. });
+        let may_grant = matches!(packet, Packet::HeartbeatResponse(_) | Packet::Tables(_));
         let witnessed = match &packet {
             Packet::Shard {
                 shard,
@@ -93,13 +93,13 @@ impl Simulation {
                 .env
                 .now_us()
                 .saturating_sub(self.managers.last_quorum_us());
-            self.unmanaged_acks += u64::from(leaderless_us > lease.0 * 2);
+            self.env.statistics.without_managers += u64::from(leaderless_us > lease.0 * 2);
         }
         match to {
-            Endpoint::Node(node) if matches!(packet, Packet::Restart(_)) => {
-                self.on_restart_request(node, packet);
-            }
             Endpoint::Node(node) => {
+                if let Packet::Restart(launch) = packet {
+                    return self.on_restart_request(node, launch);
+                }
                 let from = match from {
                     Endpoint::Former(index) => Endpoint::Manager(index),
                     from => from,

@@ -19,18 +19,24 @@ pub struct LoggedRecord {
     pub encoded: EncodedRecord,
 }
 
+/// The numbers of notable records, over all branches.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RecordCounts {
+    pub reapplied: u64,
+    pub conflicts: u64,
+    pub resolved_conflicts: u64,
+    /// The dedup entries that expired.
+    pub expired_entries: u64,
+    /// The conflicts that arose because a dedup entry had expired.
+    pub may_have_run: u64,
+}
+
 #[derive(Debug, Default)]
 pub struct Branches {
     records: BTreeMap<(ShardId, LogPosition), LoggedRecord>,
-    reapplied: usize,
-    merged: usize,
+    pub(super) counts: RecordCounts,
     /// For each discarded orphan, the first record that discarded it.
     discards: BTreeMap<(ShardId, LogPosition), LogPosition>,
-    expired_entries: usize,
-    /// The number of conflicts that arose because a dedup entry had expired.
-    may_have_run: usize,
-    conflicts: usize,
-    resolved: usize,
     /// The conflict policies of the shards that do not use the default.
     policies: BTreeMap<ShardId, ConflictPolicy>,
 }
@@ -61,23 +67,22 @@ impl Branches {
         }
         match &record.body {
             Body::Request(body) => {
-                self.reapplied += usize::from(!body.earlier.is_empty());
-                self.merged += usize::from(body.merged.is_some());
+                self.counts.reapplied += u64::from(!body.earlier.is_empty());
                 let resolves = body.ops.iter().any(|op| is_conflict_key(op.key()));
                 let applied = matches!(body.outcome, Outcome::Applied(_));
-                self.resolved += usize::from(resolves && applied);
+                self.counts.resolved_conflicts += u64::from(resolves && applied);
             }
             Body::Conflict(body) if body.is_decision() => {}
             Body::Conflict(body) => {
-                self.conflicts += 1;
+                self.counts.conflicts += 1;
                 if body.change.is_none() {
                     let orphan = (shard, body.conflict.orphan.position);
                     self.discards.entry(orphan).or_insert(record.position);
                 }
-                self.may_have_run +=
-                    usize::from(body.conflict.reason == ConflictReason::MayHaveRun);
+                self.counts.may_have_run +=
+                    u64::from(body.conflict.reason == ConflictReason::MayHaveRun);
             }
-            Body::Expiry(body) => self.expired_entries += body.removed_count(),
+            Body::Expiry(body) => self.counts.expired_entries += body.removed_count() as u64,
             _ => {}
         }
         let encoded = encoded.clone();
@@ -113,28 +118,8 @@ impl Branches {
         self.policies.extend(policy.map(|it| (child, it)));
     }
 
-    /// Returns the number of expired dedup entries, and the number of conflicts that their expiry caused.
-    pub fn expiry_counts(&self) -> (usize, usize) {
-        (self.expired_entries, self.may_have_run)
-    }
-
-    /// Returns the numbers of reapplied records and of conflicts.
-    pub fn reconciled(&self) -> (usize, usize) {
-        (self.reapplied, self.conflicts)
-    }
-
-    /// Returns the number of merged records. They count as reapplied too.
-    pub fn merged(&self) -> usize {
-        self.merged
-    }
-
     pub fn first_discard(&self, shard: ShardId, orphan: LogPosition) -> Option<LogPosition> {
         self.discards.get(&(shard, orphan)).copied()
-    }
-
-    /// Returns the number of resolved conflicts.
-    pub fn resolved_conflicts(&self) -> usize {
-        self.resolved
     }
 
     pub fn set_policy(&mut self, shard: ShardId, policy: ConflictPolicy) {

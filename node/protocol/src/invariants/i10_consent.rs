@@ -32,8 +32,8 @@ pub(super) struct Consents {
     states: Vec<State>,
     /// The acceptances, by shard, position of the opening record, and subscriber.
     accepted: BTreeSet<(ShardId, LogPosition, SubscriberId)>,
-    applied: usize,
-    declined: usize,
+    pub(super) applied: u64,
+    pub(super) declined: u64,
 }
 
 /// The subscribers and open updates at one record.
@@ -65,11 +65,6 @@ impl Consents {
         subscriber: SubscriberId,
     ) {
         self.accepted.insert((shard, opened, subscriber));
-    }
-
-    /// Returns the numbers of applied and of declined updates, over all branches.
-    pub(super) fn decided(&self) -> (usize, usize) {
-        (self.applied, self.declined)
     }
 
     /// Checks a record that a primary has formed.
@@ -111,8 +106,8 @@ impl Consents {
                     ));
                 }
             }
-            self.applied += usize::from(*applied);
-            self.declined += usize::from(!applied);
+            self.applied += u64::from(*applied);
+            self.declined += u64::from(!applied);
         }
         for change in writes.clone().filter(|change| !is_reserved(&change.key)) {
             let key = &change.key;

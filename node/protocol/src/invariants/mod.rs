@@ -33,7 +33,7 @@ mod counters;
 mod reconciled;
 mod shadow;
 
-pub use branches::Branches;
+pub use branches::{Branches, RecordCounts};
 pub use i2_leases::Holder;
 pub use i6_committed::Commit;
 pub use i13_convergence::{ShardReports, unconverged};
@@ -108,6 +108,31 @@ impl Row {
     fn precedes_forced(&self, position: LogPosition) -> bool {
         self.forced.is_some_and(|forced| position.epoch < forced)
     }
+}
+
+/// The role of a replica at the moment at which it responds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Serving {
+    /// The epoch in which the replica serves as primary.
+    pub epoch: Option<Epoch>,
+    pub has_lease: bool,
+}
+
+/// The numbers of the events that the checks have seen, over all branches.
+#[derive(Clone, Copy, Debug)]
+pub struct EventCounts {
+    pub records: RecordCounts,
+    pub acknowledged_writes: u64,
+    /// The records that are in orphan logs now.
+    pub orphans: u64,
+    /// The orphans that were merged into changed objects.
+    pub merged_orphans: u64,
+    /// The coalesced deltas that replicas have installed.
+    pub deltas: u64,
+    pub expired_objects: u64,
+    /// The updates that took effect with the subscribers' consent.
+    pub consented_updates: u64,
+    pub declined_updates: u64,
 }
 
 /// The state of all checks.
@@ -266,11 +291,6 @@ impl Invariants {
         Ok(())
     }
 
-    /// Returns the number of coalesced deltas that replicas have installed.
-    pub fn deltas(&self) -> usize {
-        self.deltas
-    }
-
     /// Checks that a replica submits its orphans to the primary of `epoch` in order.
     pub fn on_submit(
         &mut self,
@@ -324,18 +344,12 @@ impl Invariants {
         }
     }
 
-    /// Checks a response that a process sent as primary. `holds` is whether it had a lease at that moment.
-    pub fn on_served(
-        &self,
-        process: ProcessId,
-        shard: ShardId,
-        serving: Option<Epoch>,
-        holds: bool,
-    ) -> Checked {
-        i2_leases::served_inside_its_lease(process, shard, serving, holds)?;
+    /// Checks a response that a process sent as primary.
+    pub fn on_served(&self, process: ProcessId, shard: ShardId, serving: Serving) -> Checked {
+        i2_leases::served_inside_its_lease(process, shard, serving.epoch, serving.has_lease)?;
         self.check_not_replaced(process, shard)?;
         let position = self.position(process.copy(), shard);
-        i3_versions::responding_epoch_has_a_record(process, shard, serving, position)
+        i3_versions::responding_epoch_has_a_record(process, shard, serving.epoch, position)
     }
 
     /// Checks the response to a write.
@@ -490,11 +504,6 @@ impl Invariants {
         self.consents.left_open(shard, at)
     }
 
-    /// Returns the numbers of applied and of declined updates with consent, over all branches.
-    pub fn consents(&self) -> (usize, usize) {
-        self.consents.decided()
-    }
-
     /// Checks a new commit point of an in_sync shard's primary.
     pub fn on_committed(&mut self, shard: ShardId, commit: &Commit) -> Checked {
         let row = self.rows.get(&shard);
@@ -530,12 +539,12 @@ impl Invariants {
         }
     }
 
-    /// Checks a message to the shard `to`. `serving` and `holds` are as for [`Invariants::on_served`].
+    /// Checks a message to the shard `to`.
     pub fn on_transaction_message(
         &mut self,
         process: ProcessId,
         shard: ShardId,
-        (serving, holds): (Option<Epoch>, bool),
+        serving: Serving,
         to: ShardId,
         message: &TransactionMessage,
     ) -> Checked {
@@ -549,10 +558,10 @@ impl Invariants {
                 | Kind::Abort(Certainty::Known)
         );
         if !needs_no_lease {
-            let served = self.on_served(process, shard, serving, holds);
+            let served = self.on_served(process, shard, serving);
             served.map_err(|it| Violation::new("I16", format!("{}: {message:?}", it.what)))?;
         }
-        let sender = (shard, serving.unwrap_or_default());
+        let sender = (shard, serving.epoch.unwrap_or_default());
         match transactions_of(&mut self.transactions, shard) {
             Some(it) => it.check_message(sender, to, message, &self.branches),
             None => Ok(()),
@@ -744,44 +753,21 @@ impl Invariants {
         shadow.map_or(LogPosition::ZERO, ReplicaShadow::position)
     }
 
-    /// Returns the number of acknowledged writes.
-    pub fn acknowledged(&self) -> usize {
-        self.acknowledged.count()
-    }
-
-    /// Returns the numbers of reapplied records and of conflicts, over all branches.
-    pub fn reconciled(&self) -> (usize, usize) {
-        self.branches.reconciled()
-    }
-
-    /// Returns the number of resolved conflicts, over all branches.
-    pub fn resolved_conflicts(&self) -> usize {
-        self.branches.resolved_conflicts()
-    }
-
     /// Sets the conflict policy of the shard's namespace, which never changes.
     pub fn set_policy(&mut self, shard: ShardId, policy: ConflictPolicy) {
         self.branches.set_policy(shard, policy);
     }
 
-    /// Returns the number of expired dedup entries, and the number of conflicts that their expiry caused, over all
-    /// branches.
-    pub fn expiry_counts(&self) -> (usize, usize) {
-        self.branches.expiry_counts()
-    }
-
-    /// Returns the number of objects that were deleted for their time, over all branches.
-    pub fn expired_objects(&self) -> usize {
-        self.expiries.expired
-    }
-
-    /// Returns the number of orphans that were merged into changed objects, over all branches.
-    pub fn merged(&self) -> usize {
-        self.merged
-    }
-
-    /// Returns the number of records in all orphan logs.
-    pub fn orphans(&self) -> usize {
-        self.copies.values().map(|c| c.orphans.len()).sum()
+    pub fn counts(&self) -> EventCounts {
+        EventCounts {
+            records: self.branches.counts,
+            acknowledged_writes: self.acknowledged.count() as u64,
+            orphans: self.copies.values().map(|it| it.orphans.len() as u64).sum(),
+            merged_orphans: self.merged as u64,
+            deltas: self.deltas as u64,
+            expired_objects: self.expiries.expired as u64,
+            consented_updates: self.consents.applied,
+            declined_updates: self.consents.declined,
+        }
     }
 }

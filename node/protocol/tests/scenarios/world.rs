@@ -16,7 +16,7 @@ use understudy_proto::limits::{DELTA_RECORDS_MIN, DELTA_SCANS_MAX};
 use understudy_proto::{Epoch, LogPosition, NodeId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::features::FeatureLevel;
-use understudy_protocol::invariants::{Checked, Commit, Holder, Invariants};
+use understudy_protocol::invariants::{Checked, Commit, Holder, Invariants, Serving};
 use understudy_protocol::request::Request;
 use understudy_protocol::shard::effect::{
     self, AssignmentRequest, Caller, Effect, Input, SealedReplica,
@@ -656,9 +656,11 @@ impl World {
             (state, _) => state,
         };
         let process = self.machine(node)?.process();
-        let served = self
-            .invariants
-            .on_served(process, SHARD, serving, has_lease);
+        let serving = Serving {
+            epoch: serving,
+            has_lease,
+        };
+        let served = self.invariants.on_served(process, SHARD, serving);
         self.check(served);
         Ok(())
     }
