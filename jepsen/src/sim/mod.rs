@@ -7,6 +7,7 @@
 //! - `workload` generates the clients' requests, and `programs` models other programs that use the cluster.
 //! - `network`, `node/disk.rs`, `faults`, `permanent_fault`, `stop` and `recovery` inject faults.
 //! - `expiry` adds times to live and wrong wall clocks, and `mode_changes` changes the modes of the namespaces.
+//! - `maintenance` adds the operator's changes of settings, and graceful stops of single nodes.
 //! - `transactions` replaces the namespaces by one with transactions across shards, and `growth` by one that grows.
 //! - `releases` decides which release each member runs, and `upgrade` plans rolling upgrades.
 //! - `checks` verifies invariants, `idle_check` verifies that an idle cluster changes nothing, `timeout` limits the wait for
@@ -25,6 +26,7 @@ mod future;
 mod growth;
 mod history;
 mod idle_check;
+mod maintenance;
 mod managers;
 mod mode_changes;
 mod network;

@@ -4,7 +4,7 @@ use super::faults::{Fault, FaultKind};
 use super::setup::{Cluster, NAMESPACES};
 use super::simulation::Simulation;
 use crate::rng::SeededRng;
-use understudy_protocol::tables::{Command, NamespaceChange, ReplicationMode};
+use understudy_protocol::tables::{NamespaceChange, ReplicationMode};
 
 /// Each namespace needs two shards, because an `in_sync` namespace with one shard cannot become `lazy`.
 pub const SHARDS_MIN: u32 = 4;
@@ -61,16 +61,11 @@ impl Simulation {
                     ReplicationMode::Lazy => ReplicationMode::InSync,
                     ReplicationMode::InSync => ReplicationMode::Lazy,
                 });
-            let command = Command::ChangeNamespace {
-                name: name.to_string(),
-                change: NamespaceChange {
-                    mode,
-                    ..NamespaceChange::default()
-                },
+            let change = NamespaceChange {
+                mode,
+                ..NamespaceChange::default()
             };
-            if command.required_level() <= tables.feature_level() {
-                self.managers.command(command, &mut self.env);
-            }
+            self.change_namespace(name, change);
         }
     }
 }

@@ -13,7 +13,6 @@ use super::expiry::Expiry;
 use super::faults::{Fault, FaultMix, FollowUps};
 use super::growth::Growth;
 use super::idle_check::Rest;
-use super::mode_changes;
 use super::permanent_fault::{Brokenness, Lasting};
 use super::programs::Programs;
 use super::recovery::FormerManagers;
@@ -23,6 +22,7 @@ use super::stop::StopAll;
 use super::transactions::Transactions;
 use super::tuning::Tuning;
 use super::upgrade::Upgrade;
+use super::{maintenance, mode_changes};
 use crate::rng::{Purpose, SeededRng};
 use std::fmt;
 use understudy_protocol::features::{Feature, FeatureLevel};
@@ -75,6 +75,8 @@ pub struct World {
     pub expiry: Option<Expiry>,
     /// Changes of mode, with the outages around them. Plain worlds can have this situation too.
     pub mode_changes: Vec<Fault>,
+    /// The operator's work during the faults. Plain worlds can have this situation too.
+    pub maintenance: Vec<Fault>,
     /// A rolling upgrade from an earlier release. Plain worlds can have this situation too.
     pub upgrade: Option<Upgrade>,
     /// The clients use one namespace, with transactions across shards. A separate range of seeds has this situation.
@@ -121,6 +123,7 @@ enum Part {
     Upgrade,
     Transactions,
     Growth,
+    Maintenance,
 }
 
 impl World {
@@ -191,6 +194,7 @@ impl World {
             growth: None,
             transactions,
             mode_changes,
+            maintenance: Vec::new(),
             expiry,
             faults_us,
             faults: enabled(Part::Faults).map_or(planned, |mut rng| FaultMix::draw(&mut rng)),
@@ -217,6 +221,11 @@ impl World {
         }
         if Growth::is_enabled(seed) {
             Growth::add_to(&mut world, &mut rng(Part::Growth));
+        }
+        // The nodes remember each other's shutdowns, which would disturb a later stop of all nodes.
+        if maintenance::is_enabled(seed) && !world.has_one_namespace() && world.stop.is_none() {
+            world.maintenance =
+                maintenance::draw(&mut rng(Part::Maintenance), &world.cluster, faults_us);
         }
         if dense || world.has_one_namespace() {
             world.tuning.distribution = None;
@@ -246,10 +255,11 @@ impl World {
 
     /// Returns whether a situation depends on rules that release 558b942 lacks.
     pub fn needs_new_release(&self) -> bool {
-        !self.level_min().is_released() || self.uses_keys() || !self.mode_changes.is_empty()
+        let changes_namespaces = !(self.mode_changes.is_empty() && self.maintenance.is_empty());
+        !self.level_min().is_released() || self.uses_keys() || changes_namespaces
     }
 
-    /// Returns the lowest feature level at which the world can start. Changes of mode do not count, because they are
+    /// Returns the lowest feature level at which the world can start. Changes of namespaces do not count, because they are
     /// skipped until the level allows them.
     pub fn level_min(&self) -> FeatureLevel {
         let given_up = |lasting: &Lasting| lasting.how == Brokenness::GivenUp;
@@ -366,6 +376,9 @@ impl fmt::Display for World {
         }
         for fault in &self.mode_changes {
             write!(f, "\n{fault:?}")?;
+        }
+        for step in &self.maintenance {
+            write!(f, "\nMaintenance {step:?}")?;
         }
         if let Some(Upgrade { from, capped, .. }) = &self.upgrade {
             let cap = if *capped { "with" } else { "without" };

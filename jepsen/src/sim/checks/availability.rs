@@ -85,6 +85,7 @@ fn disturbed_by(undo: &Undo) -> Vec<FaultScope> {
         }
         Undo::SpeedUp(from, to, _) => vec![FaultScope::Between(*from, *to)],
         Undo::ResumeNode(node)
+        | Undo::RestartNode(node)
         | Undo::Unhang(node)
         | Undo::Reopen(node)
         | Undo::FreeSpace(node)

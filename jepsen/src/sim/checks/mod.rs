@@ -188,11 +188,12 @@ impl Simulation {
 
     fn shard_reports(&self, shard: ShardId) -> Option<ShardReports> {
         let row = self.managers.tables().shard(shard)?;
+        let namespace = self.managers.tables().namespace(row.namespace)?;
         let with_report = |replica: ReplicaId| (replica, self.report(replica, shard));
         Some(ShardReports {
             shard,
             epoch: row.epoch,
-            required: self.env.world.cluster.copies.min(self.hosts.len()),
+            required: (namespace.settings.copies as usize).min(self.hosts.len()),
             begun: row.begun.is_some(),
             primary: row.primary.map(|process| with_report(process.copy())),
             secondaries: row.secondaries.iter().copied().map(with_report).collect(),

@@ -150,6 +150,18 @@ impl Simulation {
                 self.env.statistics.faults += 1;
                 None
             }
+            FaultKind::ChangeLease { lease_ms } => {
+                self.change_lease(lease_ms);
+                None
+            }
+            FaultKind::ChangeCopies { copies } => {
+                self.change_copies(copies);
+                None
+            }
+            FaultKind::StopNode { node } => {
+                self.hosts[node].stop(&mut self.env);
+                Some(Undo::RestartNode(node))
+            }
             FaultKind::Grow => {
                 self.grow();
                 None

@@ -9,7 +9,7 @@ use crate::rng::{Purpose, SeededRng};
 use crate::sim::event::Event;
 use crate::sim::permanent_fault::BrokenNode;
 use crate::sim::simulation::Simulation;
-use understudy_proto::{ProcessId, ShardId};
+use understudy_proto::{LogPosition, ProcessId, ShardId};
 use understudy_protocol::tables::{Command, Forced, NodeState, ShardRow};
 
 /// The interval between the operator's checks.
@@ -141,10 +141,17 @@ impl Simulation {
         }
         let process = self.hosts[forcing.survivor].process.as_ref()?;
         let replica = process.id()?.copy();
-        if !row.complete_replicas().any(|other| other == replica) || primary.copy() == replica {
+        let report = process.replica(forcing.shard)?.report();
+        let is_complete = row.complete_replicas().any(|other| other == replica);
+        // A demoted replica is of use if it still has an old state.
+        let is_old =
+            row.joining.contains(&replica) && report.complete && report.durable > LogPosition::ZERO;
+        let accepts_old = !self.env.world.maintenance.is_empty();
+        let is_eligible = is_complete || (is_old && accepts_old);
+        if !is_eligible || primary.copy() == replica {
             return None;
         }
-        let least = process.replica(forcing.shard)?.report().durable;
+        let least = report.durable;
         let mut rng = SeededRng::new(self.env.seed, Purpose::ForcedFaults, 1 + fault as u64);
         let declares = rng.permille(700);
         let stopped = (declares && !self.is_running(primary)).then_some(primary);

@@ -102,6 +102,17 @@ pub enum FaultKind {
     MadeAgain,
     /// The operator changes each namespace to its other mode.
     ChangeMode,
+    ChangeLease {
+        lease_ms: u64,
+    },
+    /// The operator sets the number of replicas of each namespace.
+    ChangeCopies {
+        copies: u32,
+    },
+    /// The process is told to stop gracefully. Afterwards it is killed if it still runs, and restarts.
+    StopNode {
+        node: usize,
+    },
     /// The operator begins the next growth of the namespace.
     Grow,
     CancelGrowth,

@@ -8,6 +8,7 @@ use crate::sim::simulation::Simulation;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Undo {
     StartNodes(Vec<usize>),
+    RestartNode(usize),
     StartManager(usize),
     ResumeNode(usize),
     ResumeManager(usize),
@@ -65,6 +66,10 @@ impl Simulation {
                     self.hosts[node].held_down -= 1;
                     self.hosts[node].start(&mut self.env);
                 }
+            }
+            Undo::RestartNode(node) => {
+                self.hosts[node].kill(&mut self.env);
+                self.undo(Undo::StartNodes(vec![node]));
             }
             Undo::StartManager(manager) => self.managers.restart(manager, &mut self.env),
             Undo::ResumeNode(node) => self.hosts[node].resume(&mut self.env),

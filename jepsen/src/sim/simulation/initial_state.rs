@@ -93,6 +93,7 @@ impl Simulation {
             plan.faults.sort_by_key(|fault| fault.at_us);
         }
         plan.faults.extend(env.world.mode_changes.iter().cloned());
+        plan.faults.extend(env.world.maintenance.iter().cloned());
         let initial_log = env.world.programs.as_ref().map(Programs::initial_log);
         let mut initial_log = initial_log.unwrap_or_default();
         if let Some(upgrade) = &env.world.upgrade {
