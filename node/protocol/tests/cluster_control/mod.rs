@@ -5,12 +5,3 @@
 mod builders;
 mod control;
 mod tables;
-
-/// With the feature `mutants`, activates the mutant that `UNDERSTUDY_MUTANT` names. Each mutant must make some test
-/// fail.
-pub(crate) fn choose_mutant() {
-    #[cfg(feature = "mutants")]
-    if let Ok(name) = std::env::var("UNDERSTUDY_MUTANT") {
-        understudy_protocol::mutant::choose(&name).expect("it names a mutant");
-    }
-}

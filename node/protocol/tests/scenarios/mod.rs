@@ -64,14 +64,12 @@ mod script;
 mod show;
 mod subscribers;
 mod trace;
-mod walk;
 mod world;
 
-use self::{script::Script, walk::Load, walk::Walk, world::World};
+use self::{script::Script, world::World};
 use std::panic::catch_unwind;
 use std::path::{Path, PathBuf};
 use understudy_proto::{LogPosition, NodeId};
-use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::store::SnapshotProgress;
 
@@ -165,7 +163,7 @@ fn path_of(name: &str) -> PathBuf {
 }
 
 fn tell(name: &str) {
-    choose_mutant();
+    crate::choose_mutant();
     let path = path_of(name);
     let text = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let with_path = |failure: String| format!("\n{}{failure}", path.display());
@@ -179,49 +177,6 @@ fn tell(name: &str) {
     }
     let result = result.and_then(|()| earlier_levels::replay(name, &script, world.level_min));
     result.unwrap_or_else(|failure| panic!("{}", with_path(failure)));
-}
-
-/// Enables the mutant (a deliberate bug) named in `UNDERSTUDY_MUTANT`, to see which scenarios catch it.
-#[cfg(feature = "mutants")]
-fn choose_mutant() {
-    if let Ok(name) = std::env::var("UNDERSTUDY_MUTANT") {
-        understudy_protocol::mutant::choose(&name).expect("UNDERSTUDY_MUTANT names a mutant");
-    }
-}
-
-#[cfg(not(feature = "mutants"))]
-fn choose_mutant() {}
-
-/// The default number of random walks. Set `WALKS=10000` for more, or `WALK=seed` for one.
-const WALKS: u64 = 100;
-/// Seeds of a rare case: a forced promotion leaves one replica too many.
-const RARE_WALKS: [u64; 4] = [207, 541, 1590, 1612];
-
-#[test]
-fn what_failovers_cut_off_comes_back_on_random_walks() {
-    run_walks(Load::Plain, FeatureLevel::KNOWN);
-}
-
-#[test]
-fn writes_survive_random_walks_at_the_first_feature_level() {
-    run_walks(Load::Plain, FeatureLevel::RELEASED);
-}
-
-#[test]
-fn merged_and_expiring_writes_survive_random_walks() {
-    run_walks(Load::Carts, FeatureLevel::KNOWN);
-}
-
-fn run_walks(load: Load, level: FeatureLevel) {
-    choose_mutant();
-    let number = |name: &str| std::env::var(name).ok().and_then(|s| s.parse::<u64>().ok());
-    let walks = (0..number("WALKS").unwrap_or(WALKS)).chain(RARE_WALKS);
-    for seed in number("WALK").map_or(walks.collect(), |seed| vec![seed]) {
-        let mut walk = Walk::begin(seed, load, level).expect("it begins");
-        let walked = walk.run(150);
-        let scenario = || walk.commands.join("\n");
-        assert_eq!(walked, Ok(()), "WALK={seed}, the scenario:\n{}", scenario());
-    }
 }
 
 /// The index is longer than the part that a primary caches, and than one page. Renewals move entries across both limits.

@@ -18,9 +18,7 @@ use understudy_protocol::assignment::Assignment;
 use understudy_protocol::features::FeatureLevel;
 use understudy_protocol::invariants::{Checked, Commit, Holder, Invariants, Serving};
 use understudy_protocol::request::Request;
-use understudy_protocol::shard::effect::{
-    self, AssignmentRequest, Caller, Effect, Input, SealedReplica,
-};
+use understudy_protocol::shard::effect::{self, Caller, Effect, Input};
 use understudy_protocol::shard::message::Message;
 use understudy_protocol::shard::{Freshness, ReadLevel, Settings, ShardReadResponse};
 use understudy_protocol::testing::Part;
@@ -43,10 +41,6 @@ pub struct World {
     /// The epoch and lease state of the stepping replica before its step. Responses that it sends while stepping down
     /// are checked against this state.
     role_before: Option<(Epoch, bool)>,
-    /// The assignment requests that the managers received, until a random scenario (`walk.rs`) takes them.
-    pub(super) requests: Vec<(NodeId, AssignmentRequest)>,
-    /// The responses to seals, until a random scenario (`walk.rs`) takes them.
-    pub(super) sealed: Vec<(NodeId, SealedReplica)>,
 }
 
 /// A line of the trace, and whether it is addressed to a client or a manager rather than to a replica.
@@ -105,8 +99,6 @@ impl World {
             invariants: Invariants::default(),
             violation: None,
             role_before: None,
-            requests: Vec::new(),
-            sealed: Vec::new(),
         }
     }
 
@@ -573,14 +565,12 @@ impl World {
                 }
             }
             Effect::Sealed { response, .. } => {
-                self.sealed.push((node, response));
                 self.log_outside(format!(
                     "  n{node} tells the managers: {}",
                     trace::sealed(&response)
                 ));
             }
             Effect::Request(request) => {
-                self.requests.push((node, request));
                 self.log_outside(format!(
                     "  n{node} asks the managers {}",
                     trace::assignment_request(&request)

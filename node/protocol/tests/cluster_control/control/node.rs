@@ -15,7 +15,7 @@ fn at(ms: u64) -> Instant {
 }
 
 fn node() -> NodeControl {
-    crate::cluster_control::choose_mutant();
+    crate::choose_mutant();
     let process = ProcessId {
         node: NodeId(1),
         store: StoreId(1),

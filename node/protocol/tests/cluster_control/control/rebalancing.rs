@@ -9,12 +9,12 @@ use understudy_protocol::time::Duration;
 
 /// Returns a cluster of three nodes and a new one, at the moment at which the first move has started.
 fn with_a_new_node(shards: u32) -> (World, NodeId) {
-    let mut world = World::served(1, 1, 3, shards);
-    world.managers[0].controller = Controller::new(ControlSettings {
+    let mut world = World::served(3, shards);
+    world.controller = Controller::new(ControlSettings {
         balance_after: Duration::from_millis(1_000),
         ..ControlSettings::default()
     });
-    world.elect(0);
+    world.elect();
     (world.delay_ms, world.promotions) = (10, 0);
     let new = world.add_node("new", "", 1_000);
     run_until(&mut world, |world| moving(world) > 0);

@@ -73,7 +73,7 @@ impl LeaderHarness {
 
     /// Without nodes, and without a leader.
     fn empty(control: ControlSettings, knows: FeatureLevel) -> LeaderHarness {
-        crate::cluster_control::choose_mutant();
+        crate::choose_mutant();
         let mut harness = LeaderHarness {
             now: Instant::ZERO + Duration::from_millis(10_000),
             tables: Tables::default(),

@@ -12,7 +12,7 @@ const OUTAGE_MS: u64 = 45_000;
 const SHARDS: usize = 1 + 16 + 30;
 
 fn six_nodes() -> (World, [NodeId; 6]) {
-    let mut world = World::founded(1, 1);
+    let mut world = World::founded();
     let nodes =
         ["a1", "a2", "b1", "b2", "c1", "c2"].map(|name| world.add_node(name, &name[..1], 1_000));
     world.run(1_000);
@@ -126,7 +126,7 @@ fn each_namespace_is_balanced_again_after_an_outage() {
 
 /// Three nodes in three sites, with one namespace.
 fn three_nodes(shards: u32, copies: u32, sites: &[&str]) -> (World, [NodeId; 3]) {
-    let mut world = World::founded(1, 1);
+    let mut world = World::founded();
     let nodes = ["a1", "b1", "c1"].map(|name| world.add_node(name, &name[..1], 1_000));
     world.run(1_000);
     let settings = NamespaceSettings {
@@ -153,7 +153,7 @@ fn primaries(world: &mut World, node: NodeId) -> usize {
 
 fn transfer(world: &mut World, shard: ShardId, node: NodeId) {
     let target = world.nodes[&node].process.copy();
-    world.input(0, Input::TransferRequested { shard, target });
+    world.input(Input::TransferRequested { shard, target });
     world.run(2_000);
     assert_eq!(world.holder(shard), Some(node));
 }
@@ -265,7 +265,7 @@ fn an_operators_choice_outlasts_a_new_node_and_a_failed_transfer_but_not_a_chang
     let (shard, target) = (shards[0], world.nodes[&c1].process.copy());
     world.crash(c1);
     world.run(3_000);
-    world.input(0, Input::TransferRequested { shard, target });
+    world.input(Input::TransferRequested { shard, target });
     world.restart(c1);
     world.add_node("b2", "b", 1_000);
     world.run(100_000);

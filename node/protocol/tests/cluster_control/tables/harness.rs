@@ -35,7 +35,7 @@ impl TablesHarness {
     }
 
     pub fn run(&mut self, command: Command) -> Result<CommandResponse, Refusal> {
-        crate::cluster_control::choose_mutant();
+        crate::choose_mutant();
         self.index += 1;
         let client = ClientId::from_parts(1, 0);
         let sequence = Sequence(self.index);

@@ -74,10 +74,7 @@ impl Cluster {
     }
 
     pub fn with_flag(transactions: bool) -> Cluster {
-        // `make mutants` checks that these tests detect the mutants that simulated seeds rarely trigger.
-        #[allow(clippy::disallowed_methods)]
-        let mutant = std::env::var("UNDERSTUDY_MUTANT").unwrap_or_default();
-        understudy_protocol::mutant::choose(&mutant).expect("UNDERSTUDY_MUTANT names a mutant");
+        crate::choose_mutant();
         let now = Instant(1_000_000);
         let node = |at: u32| Node::new(u64::from(at) + 1, LAYOUT.shard(at / 2), now);
         let nodes = Vec::from_iter((0..2 * LAYOUT.shards).map(node));
