@@ -297,7 +297,7 @@ mod tests {
     use crate::tables::membership::{Address, BootId, LaunchId};
     use serde::Serialize;
     use std::collections::BTreeMap;
-    use understudy_proto::ids::StoreId;
+    use understudy_proto::ids::{Revision, StoreId};
 
     /// The command as it was in release 558b942.
     #[derive(Serialize)]
