@@ -1,28 +1,19 @@
 //! The commands that a shard's thread accepts, and the types of their results.
 
+use super::driver::Driver;
 use super::responder::{ReadResponder, Responder};
-use super::scout_feeds::ScoutFeed;
-use super::tail::Tail;
 use bytes::Bytes;
-use std::sync::Arc;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use understudy_proto::failure::Failure;
-use understudy_proto::{Epoch, LogPosition, NodeId, RequestId, Revision, ShardId};
-use understudy_protocol::assignment::Assignment;
+use understudy_proto::{LogPosition, NodeId, RequestId, ShardId};
 use understudy_protocol::consent::Consent;
-use understudy_protocol::control::message as control;
 use understudy_protocol::dedup::DedupEntry;
 use understudy_protocol::request::Request;
 use understudy_protocol::shard::effect::ObjectRange;
-use understudy_protocol::shard::effect::{Report, SealedReplica};
+use understudy_protocol::shard::effect::Report;
 use understudy_protocol::shard::message::Message;
-use understudy_protocol::shard::subscriber_call::{
-    DistributionReport, SubscriberReply, SubscriberRequest,
-};
-use understudy_protocol::shard::{
-    Freshness, HeldLog, Lag, LogView, ReadLevel, ScrubbedPage, TransactionReport,
-};
-use understudy_protocol::store::{Generation, StoreChange};
+use understudy_protocol::shard::{Freshness, HeldLog, Lag, LogView, ReadLevel, TransactionReport};
+use understudy_protocol::store::Generation;
 use understudy_protocol::time::{Duration as CoreDuration, Instant};
 use understudy_store::storage::Report as StoreReport;
 
@@ -89,12 +80,8 @@ pub struct ClientWrite {
     pub is_bulk: bool,
 }
 
-/// A request to a data thread.
+/// A request to a data thread. Only the commands that are frequent, or that the event loop inspects, have a variant.
 pub(super) enum Command {
-    Assign {
-        shard: ShardId,
-        assignment: Box<Assignment>,
-    },
     Write {
         shard: ShardId,
         write: ClientWrite,
@@ -114,52 +101,10 @@ pub(super) enum Command {
         from: NodeId,
         messages: Vec<(ShardId, Message)>,
     },
-    /// Passes a subscriber's message to the primary of a distribution.
-    Subscriber {
-        shard: ShardId,
-        request: SubscriberRequest,
-        reply: oneshot::Sender<Result<SubscriberReply, Failure>>,
-    },
-    /// Reports a distribution's subscribers, and its updates that wait for consent.
-    Distribution {
-        shard: ShardId,
-        reply: oneshot::Sender<Result<DistributionReport, Failure>>,
-    },
-    /// Seals a replica against earlier epochs. The reply is dropped if there is no such replica.
-    Seal {
-        claim: control::Claim,
-        /// The time that a restarted replica waits before it can be sealed, because it has forgotten which leases it
-        /// granted as a witness. `None` if no wait is needed.
-        grace: Option<CoreDuration>,
-        reply: oneshot::Sender<SealedReplica>,
-    },
-    /// Hands over the primary role. The reply is dropped if the hand-over is not meant for this process.
-    HandOver {
-        hand_over: control::HandOver,
-        deadline: Instant,
-        reply: oneshot::Sender<SealedReplica>,
-    },
-    Delete {
-        shard: ShardId,
-        revision: Revision,
-    },
     /// Reports that a read has found the replica's data corrupt.
     Corrupt {
         shard: ShardId,
         what: String,
-    },
-    /// Returns the state of a replica's log.
-    View {
-        shard: ShardId,
-        /// The read level that the replica must be able to serve. `None` is for inspection by the operator.
-        level: Option<ReadLevel>,
-        reply: oneshot::Sender<Result<ShardView, Failure>>,
-    },
-    /// Like `View`, for several shards of the thread.
-    Views {
-        shards: Vec<ShardId>,
-        level: ReadLevel,
-        reply: oneshot::Sender<Vec<Result<ShardView, Failure>>>,
     },
     /// Looks up a request's dedup entry.
     Dedup {
@@ -167,60 +112,19 @@ pub(super) enum Command {
         id: RequestId,
         reply: oneshot::Sender<Result<DedupLookup, Failure>>,
     },
-    /// Raises the time that a primary gives its records.
-    RaiseClock {
-        shard: ShardId,
-        at_least_ms: u64,
-        reply: oneshot::Sender<Result<(Epoch, u64), Failure>>,
-    },
-    /// Subscribes to changes of the end of a replica's log.
-    Follow {
-        shard: ShardId,
-        reply: oneshot::Sender<Result<watch::Receiver<LogView>, Failure>>,
-    },
-    /// Starts to feed a new scout.
-    Scout {
-        shard: ShardId,
-        feed: ScoutFeed,
-    },
-    /// Opens a tail of an `in_sync` replica's log.
-    Tail {
-        shard: ShardId,
-        reply: oneshot::Sender<Option<Arc<Tail>>>,
-    },
-    /// Returns the status report of every replica on the thread.
-    Reports {
-        reply: oneshot::Sender<Vec<(ShardId, Report)>>,
-    },
-    /// Lists the local primaries.
-    Primaries {
-        reply: oneshot::Sender<Vec<PrimaryState>>,
-    },
-    /// Counts the local primaries with records that a following replica still lacks.
-    AheadOfReplicas {
-        reply: oneshot::Sender<usize>,
-    },
-    /// Compares one page of objects between the replicas. The reply is dropped if there is no such replica.
-    Scrub {
-        shard: ShardId,
-        after: Option<Bytes>,
-        bytes_max: usize,
-        primary_wins: bool,
-        deadline: Instant,
-        reply: oneshot::Sender<Result<ScrubbedPage, Failure>>,
-    },
-    /// Atomically changes the stored data of a shard that is not assigned to this node. Replies once the changes are
-    /// durable.
-    Restore {
-        shard: ShardId,
-        changes: Vec<StoreChange>,
-        reply: oneshot::Sender<Result<(), Failure>>,
-    },
+    /// Calls a method of the thread's driver. The call is never parked, and must not block.
+    Run(Box<dyn FnOnce(&mut Driver) + Send>),
     /// A notification from the store: batches became durable, or its state changed.
     StoreReport(StoreReport),
     /// The cache has the data of a parked input, or the load has timed out.
     Loaded(Ticket),
     Stop,
+}
+
+impl Command {
+    pub fn run(call: impl FnOnce(&mut Driver) + Send + 'static) -> Command {
+        Command::Run(Box::new(call))
+    }
 }
 
 /// Identifies a parked input (`driver/cold_reads.rs`).

@@ -62,7 +62,7 @@ const SLICE: CoreDuration = CoreDuration::from_millis(10);
 const REPORT_BYTES: usize = 64 * 1024;
 
 /// A caller that waits for a replica's response. The replica knows the caller only by a number, `Caller`.
-enum PendingReply {
+pub(super) enum PendingReply {
     /// A write, with its site if writes are counted by site, and its arrival time.
     Write(Responder, Option<Box<str>>, Instant),
     Seal(oneshot::Sender<SealedReplica>),
@@ -393,7 +393,7 @@ impl Driver {
     }
 }
 
-fn no_replica(shard: ShardId) -> Failure {
+pub(super) fn no_replica(shard: ShardId) -> Failure {
     Failure::no(Reason::NotPrimary, "this node has no copy of the shard")
         .with("shard", shard.to_string())
 }

@@ -7,7 +7,7 @@
 use super::admission::Admission;
 use super::command::{ClientWrite, Command, DedupLookup, PrimaryState, ReadMode, ShardView};
 use super::delivery::Delivery;
-use super::driver::Driver;
+use super::driver::{Driver, PendingReply, no_replica};
 use super::environment::Environment;
 use super::mailbox::Mailbox;
 use super::responder::{ReadResponder, Responder};
@@ -29,7 +29,7 @@ use understudy_proto::limits::SHARD_MAILBOX_MAX;
 use understudy_proto::{Epoch, LogPosition, RequestId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::control::message::{Claim, HandOver};
-use understudy_protocol::shard::effect::{Report, SealedReplica};
+use understudy_protocol::shard::effect::{self, Input, Report, SealedReplica};
 use understudy_protocol::shard::subscriber_call::{
     DistributionReport, SubscriberReply, SubscriberRequest,
 };
@@ -199,13 +199,8 @@ impl ShardHost {
 
     /// Checks that the replica can be read at that level, and returns the state of its log.
     pub async fn view(&self, shard: ShardId, level: ReadLevel) -> Result<ShardView, Failure> {
-        let level = Some(level);
-        self.call(shard, |reply| Command::View {
-            shard,
-            level,
-            reply,
-        })
-        .await?
+        let view = move |driver: &mut Driver| driver.view(shard, Some(level));
+        self.query(shard, view).await?
     }
 
     /// Like `view` for each of the shards, in their order, with one command per thread.
@@ -224,10 +219,8 @@ impl ShardHost {
             order.push(batch);
         }
         let calls = batches.into_iter().map(|shards| {
-            self.call(shards[0], move |reply| Command::Views {
-                shards,
-                level,
-                reply,
+            self.query(shards[0], move |driver| {
+                Vec::from_iter(shards.iter().map(|shard| driver.view(*shard, Some(level))))
             })
         });
         let views = futures::future::try_join_all(calls).await?;
@@ -239,13 +232,8 @@ impl ShardHost {
     /// Like `view`, but also for a joining replica that is not readable yet. The operator may still choose to promote
     /// it.
     pub async fn view_contents(&self, shard: ShardId) -> Result<ShardView, Failure> {
-        let level = None;
-        self.call(shard, |reply| Command::View {
-            shard,
-            level,
-            reply,
-        })
-        .await?
+        let view = move |driver: &mut Driver| driver.view(shard, None);
+        self.query(shard, view).await?
     }
 
     /// Looks up a request in the replica's durable dedup table, whatever the replica's role.
@@ -261,17 +249,13 @@ impl ShardHost {
         shard: ShardId,
         at_least_ms: u64,
     ) -> Result<(Epoch, u64), Failure> {
-        self.call(shard, |reply| Command::RaiseClock {
-            shard,
-            at_least_ms,
-            reply,
-        })
-        .await?
+        let raise = move |driver: &mut Driver| driver.raise_clock(shard, at_least_ms);
+        self.query(shard, raise).await?
     }
 
     /// Subscribes to the durable end of the replica's log.
     pub async fn follow(&self, shard: ShardId) -> Result<watch::Receiver<LogView>, Failure> {
-        self.call(shard, |reply| Command::Follow { shard, reply })
+        self.query(shard, move |driver| driver.follow(shard))
             .await?
     }
 
@@ -279,7 +263,8 @@ impl ShardHost {
     pub fn add_waiter(&self, shard: ShardId, at: LogPosition, waiter: &Waiter) -> Arc<Scout> {
         let scout = self.scouts.get_or_start(shard, at, |scout| {
             let feed = ScoutFeed::new(scout);
-            self.mailbox(shard).push(Command::Scout { shard, feed });
+            let add = Command::run(move |driver| driver.add_scout(shard, feed));
+            self.mailbox(shard).push(add);
         });
         scout.add_waiter(at, waiter);
         scout
@@ -287,8 +272,7 @@ impl ShardHost {
 
     /// Opens a tail of the replica's log. Returns `None` if the shard is not `in_sync`, or there are too many tails.
     pub async fn tail(&self, shard: ShardId) -> Result<Option<Arc<Tail>>, Failure> {
-        self.call(shard, |reply| Command::Tail { shard, reply })
-            .await
+        self.query(shard, move |driver| driver.tail(shard)).await
     }
 
     /// Passes a subscriber's message to the local primary of a distribution.
@@ -297,17 +281,13 @@ impl ShardHost {
         shard: ShardId,
         request: SubscriberRequest,
     ) -> Result<SubscriberReply, Failure> {
-        self.call(shard, |reply| Command::Subscriber {
-            shard,
-            request,
-            reply,
-        })
-        .await?
+        let call = |reply| Command::run(move |driver| driver.on_subscriber(shard, request, reply));
+        self.call(shard, call).await?
     }
 
     /// Returns the subscribers, and the updates that wait for their consent, from the local primary of a distribution.
     pub async fn distribution(&self, shard: ShardId) -> Result<DistributionReport, Failure> {
-        self.call(shard, |reply| Command::Distribution { shard, reply })
+        self.query(shard, move |driver| driver.distribution(shard))
             .await?
     }
 
@@ -323,18 +303,17 @@ impl ShardHost {
     ) -> Result<ScrubbedPage, Failure> {
         let (reply, response) = oneshot::channel();
         let deadline = clock::now() + Duration(timeout.as_micros() as u64);
-        self.mailbox(shard).push(Command::Scrub {
-            shard,
-            after,
-            bytes_max,
-            primary_wins,
-            deadline,
-            reply,
-        });
-        let no_replica = |_| {
-            Failure::no(Reason::NotPrimary, "this node has no copy of the shard")
-                .with("shard", shard.to_string())
-        };
+        self.mailbox(shard).push(Command::run(move |driver| {
+            driver.start(shard, PendingReply::Scrub(reply), |caller| {
+                Input::Scrub(effect::ScrubPage {
+                    caller,
+                    after,
+                    bytes_max,
+                    primary_wins,
+                    deadline,
+                })
+            });
+        }));
         // The timeout slightly exceeds the replicas' deadline. A page that never completes must not block the scrubs of
         // other shards.
         let response = tokio::time::timeout(timeout + SCRUB_GRACE, response).await;
@@ -344,55 +323,39 @@ impl ShardHost {
                 "the shard's thread did not finish the comparison in time",
             )
         };
-        response.map_err(timed_out)?.map_err(no_replica)?
+        response
+            .map_err(timed_out)?
+            .map_err(|_| no_replica(shard))?
     }
 
     /// Returns the status report of every local replica.
     pub async fn reports(&self) -> Vec<(ShardId, Report)> {
-        let mut all = Vec::new();
-        for thread in &self.threads {
-            let (reply, response) = oneshot::channel();
-            thread.mailbox.push(Command::Reports { reply });
-            all.extend(response.await.unwrap_or_default());
-        }
+        let reports = self.query_all(Driver::reports).await;
+        let mut all = Vec::from_iter(reports.into_iter().flatten());
         all.sort_by_key(|(shard, _)| *shard);
         all
     }
 
     /// Returns the state of every local primary.
     pub async fn primaries(&self) -> Vec<PrimaryState> {
-        let mut all = Vec::new();
-        for thread in &self.threads {
-            let (reply, response) = oneshot::channel();
-            thread.mailbox.push(Command::Primaries { reply });
-            all.extend(response.await.unwrap_or_default());
-        }
-        all
+        self.query_all(Driver::primaries).await.concat()
     }
 
     /// Counts the local primaries with records that a following replica still lacks.
     pub async fn ahead_of_replicas(&self) -> usize {
-        let mut ahead = 0;
-        for thread in &self.threads {
-            let (reply, response) = oneshot::channel();
-            thread.mailbox.push(Command::AheadOfReplicas { reply });
-            ahead += response.await.unwrap_or(0);
-        }
-        ahead
+        self.query_all(Driver::ahead_of_replicas).await.iter().sum()
     }
 
     /// Passes a new assignment to the shard's thread. `group` is `None` if the assignment needs no replica on this node.
     pub fn assign(&self, shard: ShardId, assignment: Assignment, group: Option<Group>) {
         let thread = &self.threads[self.thread_of.assign(shard, group)];
-        thread.mailbox.push(Command::Assign {
-            shard,
-            assignment: Box::new(assignment),
-        });
+        let assign = Command::run(move |driver| driver.assign(shard, assignment));
+        thread.mailbox.push(assign);
     }
 
     pub fn delete(&self, shard: ShardId, revision: Revision) {
-        self.mailbox(shard)
-            .push(Command::Delete { shard, revision });
+        let delete = Command::run(move |driver| driver.delete(shard, revision));
+        self.mailbox(shard).push(delete);
     }
 
     pub fn new_delivery(&self) -> Delivery {
@@ -401,36 +364,59 @@ impl ShardHost {
     }
 
     /// Seals a replica against earlier epochs. Returns `None` if the node has no such replica.
+    ///
+    /// `grace` is the time that a restarted replica waits before it can be sealed, because it has forgotten which leases it
+    /// granted as a witness.
     pub async fn seal(&self, claim: Claim, grace: Option<Duration>) -> Option<SealedReplica> {
-        self.call(claim.shard, |reply| Command::Seal {
-            claim,
-            grace,
-            reply,
-        })
-        .await
-        .ok()
+        let input = move |caller| {
+            Input::Seal(effect::Seal {
+                caller,
+                epoch: claim.epoch,
+                hand_over: None,
+                grace,
+            })
+        };
+        let seal = |reply| {
+            Command::run(move |driver| driver.start(claim.shard, PendingReply::Seal(reply), input))
+        };
+        self.call(claim.shard, seal).await.ok()
     }
 
     /// Hands over the primary role. Returns `None` if the hand-over is not, or no longer, meant for this process.
     pub async fn hand_over(&self, hand_over: HandOver, deadline: Instant) -> Option<SealedReplica> {
-        self.call(hand_over.shard, |reply| Command::HandOver {
-            hand_over,
-            deadline,
-            reply,
-        })
-        .await
-        .ok()
+        let call =
+            |reply| Command::run(move |driver| driver.hand_over(&hand_over, deadline, reply));
+        self.call(hand_over.shard, call).await.ok()
     }
 
-    /// Changes the stored data of a shard that is not assigned to this node. The changes are durable on return.
+    /// Atomically changes the stored data of a shard that is not assigned to this node. The changes are durable on return.
     pub async fn restore(&self, shard: ShardId, changes: Vec<StoreChange>) -> Result<(), Failure> {
         self.thread_of.pin(shard);
-        self.call(shard, |reply| Command::Restore {
-            shard,
-            changes,
-            reply,
-        })
-        .await?
+        let restore = |reply| Command::run(move |driver| driver.restore(shard, changes, reply));
+        self.call(shard, restore).await?
+    }
+
+    /// Runs `query` on the shard's thread, and returns its result.
+    async fn query<T: Send + 'static>(
+        &self,
+        shard: ShardId,
+        query: impl FnOnce(&mut Driver) -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let run =
+            |reply: oneshot::Sender<T>| Command::run(move |driver| drop(reply.send(query(driver))));
+        self.call(shard, run).await
+    }
+
+    /// Runs `query` on one thread after another. A thread that has stopped gives no result.
+    async fn query_all<T: Send + 'static>(&self, query: fn(&Driver) -> T) -> Vec<T> {
+        let mut results = Vec::new();
+        for thread in &self.threads {
+            let (reply, response) = oneshot::channel();
+            let run = Command::run(move |driver| drop(reply.send(query(driver))));
+            thread.mailbox.push(run);
+            results.extend(response.await.ok());
+        }
+        results
     }
 
     async fn call<T>(

@@ -29,15 +29,22 @@ struct Table {
     loads: FxHashMap<(Scope, usize), usize>,
 }
 
-type Scope = (Option<NamespaceId>, Option<Option<NodeId>>);
+/// A set of replicas that are spread evenly over the threads.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+enum Scope {
+    Group(NamespaceId, Option<NodeId>),
+    /// The replicas with this primary, in all namespaces.
+    Primary(Option<NodeId>),
+    All,
+}
 
 /// Returns the scopes in which a replica counts, from the narrowest to all replicas.
 fn scopes(group: Group) -> [Scope; 3] {
     let Group { namespace, primary } = group;
     [
-        (Some(namespace), Some(primary)),
-        (None, Some(primary)),
-        (None, None),
+        Scope::Group(namespace, primary),
+        Scope::Primary(primary),
+        Scope::All,
     ]
 }
 

@@ -2,27 +2,27 @@
 
 use super::restore::RESTORE_BASE;
 use super::{Driver, PendingReply, no_replica};
-use crate::shard::PrimaryState;
 use crate::shard::admission::LARGE_WRITE_BYTES;
 use crate::shard::command::{ClientWrite, Command};
 use crate::shard::environment::{condition, context};
+use crate::shard::scout_feeds::ScoutFeed;
 use tokio::sync::oneshot;
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::{NodeId, ShardId};
+use understudy_proto::{Epoch, NodeId, Revision, ShardId};
 use understudy_protocol::assignment::Assignment;
 use understudy_protocol::control::message as control;
 use understudy_protocol::request::{Op, Request};
-use understudy_protocol::shard::effect::{self, Input, SealedReplica, SubscriberCall};
+use understudy_protocol::shard::effect::{self, Caller, Input, SealedReplica, SubscriberCall};
 use understudy_protocol::shard::message::Message;
+use understudy_protocol::shard::subscriber_call::{SubscriberReply, SubscriberRequest};
 use understudy_protocol::store::Stored;
-use understudy_protocol::time::{Duration as CoreDuration, Instant};
+use understudy_protocol::time::Instant;
 use understudy_runtime::clock;
 use understudy_store::storage::{Report as StoreReport, State};
 
 impl Driver {
     pub(super) fn handle(&mut self, command: Command) {
         match command {
-            Command::Assign { shard, assignment } => self.assign(shard, *assignment),
             Command::Write {
                 shard,
                 mut write,
@@ -44,122 +44,9 @@ impl Driver {
             Command::Messages { .. } | Command::Loaded(_) => {
                 unreachable!("the event loop handles the commands that may take several slices")
             }
-            Command::Seal {
-                claim,
-                grace,
-                reply,
-            } => self.seal(claim, grace, reply),
-            Command::HandOver {
-                hand_over,
-                deadline,
-                reply,
-            } => self.hand_over(&hand_over, deadline, reply),
-            Command::Delete { shard, revision } => {
-                self.step(shard, Input::Delete { revision });
-            }
             Command::Corrupt { shard, what } => drop(self.step(shard, Input::Corrupt(what))),
-            Command::View {
-                shard,
-                level,
-                reply,
-            } => drop(reply.send(self.view(shard, level))),
-            Command::Views {
-                shards,
-                level,
-                reply,
-            } => {
-                let views = shards.iter().map(|shard| self.view(*shard, Some(level)));
-                drop(reply.send(views.collect()));
-            }
             Command::Dedup { shard, id, reply } => drop(reply.send(self.dedup(shard, id))),
-            Command::RaiseClock {
-                shard,
-                at_least_ms,
-                reply,
-            } => {
-                let context = context(&self.environment, clock::now(), self.wall_ms);
-                let raised = self.replicas.raise_clock(&context, shard, at_least_ms);
-                drop(reply.send(raised.unwrap_or_else(|| Err(no_replica(shard)))));
-            }
-            Command::Tail { shard, reply } => {
-                let committed = self
-                    .replicas
-                    .get(shard)
-                    .and_then(|replica| replica.committed());
-                drop(reply.send(committed.and_then(|at| self.tails.open(shard, at))));
-            }
-            Command::Scout { shard, feed } => self.scout_feeds.add(shard, feed),
-            Command::Follow { shard, reply } => drop(reply.send(self.follow(shard))),
-            Command::Reports { reply } => {
-                let reports = self.replicas.iter();
-                let reports = reports.map(|(shard, replica)| (shard, replica.report()));
-                drop(reply.send(reports.collect()));
-            }
-            Command::Primaries { reply } => {
-                let context = context(&self.environment, self.now, self.wall_ms);
-                let replicas = self.replicas.iter();
-                let primaries = replicas.filter(|(_, replica)| replica.primary_epoch().is_some());
-                let states = primaries.map(|(shard, replica)| PrimaryState {
-                    shard,
-                    generation: replica.meta().live.generation,
-                    applied: replica.report().applied,
-                    lag: replica.lag(),
-                    held_log: replica.held_log(),
-                    transactions: replica.transactions(&context),
-                    log_readers: self.log_watchers.readers(shard),
-                });
-                drop(reply.send(states.collect()));
-            }
-            Command::AheadOfReplicas { reply } => {
-                let now = clock::now();
-                let copies = self.replicas.iter();
-                let ahead = copies.filter(|(_, replica)| replica.is_ahead_of_replicas(now));
-                let _ = reply.send(ahead.count());
-            }
-            Command::Scrub {
-                shard,
-                after,
-                bytes_max,
-                primary_wins,
-                deadline,
-                reply,
-            } => {
-                let caller = self.register_caller(PendingReply::Scrub(reply));
-                let input = Input::Scrub(effect::ScrubPage {
-                    caller,
-                    after,
-                    bytes_max,
-                    primary_wins,
-                    deadline,
-                });
-                if !self.step(shard, input) {
-                    self.pending.remove(&caller.0);
-                }
-            }
-            Command::Subscriber {
-                shard,
-                request,
-                reply,
-            } => {
-                if let Some(failure) = self.no_replica_failure(shard) {
-                    return drop(reply.send(Err(failure)));
-                }
-                let caller = self.register_caller(PendingReply::Subscriber(reply));
-                let call = SubscriberCall { caller, request };
-                self.step(shard, Input::Subscriber(call));
-            }
-            Command::Distribution { shard, reply } => {
-                let report = self.replica(shard).and_then(|replica| {
-                    self.with_context(|context| replica.check_primary(context))?;
-                    Ok(replica.distribution(clock::now()).unwrap_or_default())
-                });
-                drop(reply.send(report));
-            }
-            Command::Restore {
-                shard,
-                changes,
-                reply,
-            } => self.restore(shard, changes, reply),
+            Command::Run(call) => call(self),
             Command::StoreReport(report) => self.on_store_report(report),
             Command::Stop => {}
         }
@@ -177,7 +64,7 @@ impl Driver {
         self.step(shard, Input::Message { from, message });
     }
 
-    fn assign(&mut self, shard: ShardId, assignment: Assignment) {
+    pub fn assign(&mut self, shard: ShardId, assignment: Assignment) {
         if assignment.is_deleted() {
             self.urgent_acks.remove(&shard);
         }
@@ -191,25 +78,52 @@ impl Driver {
         self.step(shard, Input::Assignment(Box::new(assignment)));
     }
 
-    fn seal(
+    pub fn delete(&mut self, shard: ShardId, revision: Revision) {
+        self.step(shard, Input::Delete { revision });
+    }
+
+    pub fn add_scout(&mut self, shard: ShardId, feed: ScoutFeed) {
+        self.scout_feeds.add(shard, feed);
+    }
+
+    pub fn raise_clock(
         &mut self,
-        claim: control::Claim,
-        grace: Option<CoreDuration>,
-        reply: oneshot::Sender<SealedReplica>,
+        shard: ShardId,
+        at_least_ms: u64,
+    ) -> Result<(Epoch, u64), Failure> {
+        let context = context(&self.environment, clock::now(), self.wall_ms);
+        let raised = self.replicas.raise_clock(&context, shard, at_least_ms);
+        raised.unwrap_or_else(|| Err(no_replica(shard)))
+    }
+
+    /// Steps a replica with an input whose response goes to `reply`. The reply is dropped if there is no such replica.
+    pub fn start(
+        &mut self,
+        shard: ShardId,
+        reply: PendingReply,
+        input: impl FnOnce(Caller) -> Input,
     ) {
-        let caller = self.register_caller(PendingReply::Seal(reply));
-        let input = Input::Seal(effect::Seal {
-            caller,
-            epoch: claim.epoch,
-            hand_over: None,
-            grace,
-        });
-        if !self.step(claim.shard, input) {
+        let caller = self.register_caller(reply);
+        if !self.step(shard, input(caller)) {
             self.pending.remove(&caller.0);
         }
     }
 
-    fn hand_over(
+    pub fn on_subscriber(
+        &mut self,
+        shard: ShardId,
+        request: SubscriberRequest,
+        reply: oneshot::Sender<Result<SubscriberReply, Failure>>,
+    ) {
+        if let Some(failure) = self.no_replica_failure(shard) {
+            return drop(reply.send(Err(failure)));
+        }
+        let input = |caller| Input::Subscriber(SubscriberCall { caller, request });
+        self.start(shard, PendingReply::Subscriber(reply), input);
+    }
+
+    /// The reply is dropped if the hand-over is not meant for this process.
+    pub fn hand_over(
         &mut self,
         hand_over: &control::HandOver,
         deadline: Instant,

@@ -1,15 +1,18 @@
-//! Read-only queries of a replica: objects, the state of its log, and the outcome of a request.
+//! Read-only queries of the replicas: objects, the state of a log, the outcome of a request, and reports.
 
 use super::{Driver, PendingReply};
-use crate::shard::command::{Command, DedupLookup, ReadMode, ShardView};
+use crate::shard::command::{Command, DedupLookup, PrimaryState, ReadMode, ShardView};
 use crate::shard::counts::ReadKind;
 use crate::shard::environment::context;
 use crate::shard::responder::ReadResponder;
+use crate::shard::tail::Tail;
 use bytes::Bytes;
+use std::sync::Arc;
 use tokio::sync::watch;
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::{RequestId, ShardId};
 use understudy_protocol::shard::effect::{self, Caller, Input};
+use understudy_protocol::shard::subscriber_call::DistributionReport;
 use understudy_protocol::shard::{Freshness, LogView, ReadLevel, ShardReadResponse};
 use understudy_protocol::store::StoreError;
 use understudy_protocol::time::Instant;
@@ -139,11 +142,8 @@ impl Driver {
         responder.send(response);
     }
 
-    pub(super) fn view(
-        &self,
-        shard: ShardId,
-        level: Option<ReadLevel>,
-    ) -> Result<ShardView, Failure> {
+    /// `level` is the read level that the replica must be able to serve. `None` is for inspection by the operator.
+    pub fn view(&self, shard: ShardId, level: Option<ReadLevel>) -> Result<ShardView, Failure> {
         let replica = self.replica(shard)?;
         let context = context(&self.environment, clock::now(), self.wall_ms);
         match level {
@@ -182,8 +182,46 @@ impl Driver {
         lookup
     }
 
-    pub(super) fn follow(&mut self, shard: ShardId) -> Result<watch::Receiver<LogView>, Failure> {
+    pub fn follow(&mut self, shard: ShardId) -> Result<watch::Receiver<LogView>, Failure> {
         let view = self.replica(shard)?.log_view();
         Ok(self.log_watchers.subscribe(shard, view))
+    }
+
+    pub fn tail(&mut self, shard: ShardId) -> Option<Arc<Tail>> {
+        let committed = self.replicas.get(shard)?.committed()?;
+        self.tails.open(shard, committed)
+    }
+
+    pub fn distribution(&self, shard: ShardId) -> Result<DistributionReport, Failure> {
+        let replica = self.replica(shard)?;
+        self.with_context(|context| replica.check_primary(context))?;
+        Ok(replica.distribution(clock::now()).unwrap_or_default())
+    }
+
+    pub fn reports(&self) -> Vec<(ShardId, effect::Report)> {
+        let replicas = self.replicas.iter();
+        Vec::from_iter(replicas.map(|(shard, replica)| (shard, replica.report())))
+    }
+
+    pub fn primaries(&self) -> Vec<PrimaryState> {
+        let context = context(&self.environment, self.now, self.wall_ms);
+        let replicas = self.replicas.iter();
+        let primaries = replicas.filter(|(_, replica)| replica.primary_epoch().is_some());
+        let states = primaries.map(|(shard, replica)| PrimaryState {
+            shard,
+            generation: replica.meta().live.generation,
+            applied: replica.report().applied,
+            lag: replica.lag(),
+            held_log: replica.held_log(),
+            transactions: replica.transactions(&context),
+            log_readers: self.log_watchers.readers(shard),
+        });
+        states.collect()
+    }
+
+    pub fn ahead_of_replicas(&self) -> usize {
+        let (now, replicas) = (clock::now(), self.replicas.iter());
+        let ahead = replicas.filter(|(_, replica)| replica.is_ahead_of_replicas(now));
+        ahead.count()
     }
 }

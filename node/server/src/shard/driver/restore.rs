@@ -13,7 +13,7 @@ use understudy_store::storage::State;
 pub(super) const RESTORE_BASE: u64 = 1 << 63;
 
 impl Driver {
-    pub(super) fn restore(
+    pub fn restore(
         &mut self,
         shard: ShardId,
         changes: Vec<StoreChange>,
