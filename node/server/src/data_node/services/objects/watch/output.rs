@@ -4,8 +4,9 @@
 //! its successor neither repeats nor misses a message. Messages for a client that is gone are dropped.
 
 use crate::client_queue::{ClientQueue, Turn};
+use ShardState::{Interrupted, Reached, Unstarted};
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -21,13 +22,43 @@ pub(super) struct Output {
     is_relay: bool,
 }
 
-/// The state of the shards, by index. A shard that is in neither field resumes with a gap.
+/// The point from which a shard's changes continue.
+#[derive(Clone, Copy, PartialEq)]
+enum ShardState {
+    /// The shard can still begin at the end of its log without a gap.
+    Unstarted,
+    /// All changes up to this position were sent.
+    Reached(v1::Pair),
+    /// Changes may be missing, so the shard resumes with a gap.
+    Interrupted,
+}
+
 #[derive(Default)]
 struct Shards {
-    /// The positions up to which changes were sent.
-    reached: HashMap<u32, v1::Pair>,
-    /// The shards that can still begin at the end of their logs without a gap.
-    unstarted: HashSet<u32>,
+    by_index: HashMap<u32, ShardState>,
+    /// The number of shards that are `Unstarted`.
+    unstarted: usize,
+}
+
+impl Shards {
+    fn state(&self, index: u32) -> ShardState {
+        self.by_index.get(&index).copied().unwrap_or(Interrupted)
+    }
+
+    fn set(&mut self, index: u32, state: ShardState) {
+        let old = self.by_index.insert(index, state);
+        self.unstarted += usize::from(state == Unstarted);
+        self.unstarted -= usize::from(old == Some(Unstarted));
+    }
+
+    fn positions(&self) -> impl Iterator<Item = (u32, v1::Pair)> {
+        self.by_index
+            .iter()
+            .filter_map(|(index, state)| match state {
+                Reached(position) => Some((*index, *position)),
+                Unstarted | Interrupted => None,
+            })
+    }
 }
 
 impl Output {
@@ -39,10 +70,7 @@ impl Output {
     ) -> Output {
         let mut shards = Shards::default();
         for (index, after) in starts {
-            match after {
-                Some(after) => shards.reached.extend([(index, after)]),
-                None => shards.unstarted.extend([index]),
-            }
+            shards.set(index, after.map_or(Unstarted, Reached));
         }
         Output {
             queue,
@@ -54,7 +82,7 @@ impl Output {
 
     /// Waits until each shard has a position. After `limit`, the others will begin with a gap.
     pub async fn wait_for_starts(&self, limit: Duration) {
-        if !self.shards.lock().unstarted.is_empty() {
+        if self.shards.lock().unstarted > 0 {
             let _ = timeout(limit, self.all_started.notified()).await;
         }
         self.start_with_gaps();
@@ -62,19 +90,24 @@ impl Output {
 
     /// Makes the shards that have no position begin with a gap.
     pub fn start_with_gaps(&self) {
-        self.shards.lock().unstarted = HashSet::new();
+        let mut shards = self.shards.lock();
+        for state in shards.by_index.values_mut().filter(|it| **it == Unstarted) {
+            *state = Interrupted;
+        }
+        shards.unstarted = 0;
     }
 
     /// Returns the position after which the shard resumes. `None` means the current end of its log.
     pub fn position(&self, index: u32) -> Option<v1::Pair> {
-        self.shards.lock().reached.get(&index).copied()
+        match self.shards.lock().state(index) {
+            Reached(position) => Some(position),
+            Unstarted | Interrupted => None,
+        }
     }
 
     /// Forgets the shard's position. The next `advance` reports a gap, which covers all writes up to the new position.
     pub fn on_gap(&self, index: u32) {
-        let mut shards = self.shards.lock();
-        shards.reached.remove(&index);
-        shards.unstarted.remove(&index);
+        self.shards.lock().set(index, Interrupted);
     }
 
     /// Moves shards to positions up to which all their changes were sent. A shard without a position starts there.
@@ -83,16 +116,21 @@ impl Output {
         {
             let mut shards = self.shards.lock();
             for (index, to) in positions {
-                let (from, to) = (shards.reached.get(&index).copied(), wire::log_position(to));
-                if from.is_none() || (self.is_relay && from != Some(to)) {
+                let (state, to) = (shards.state(index), wire::log_position(to));
+                let must_report = match state {
+                    Reached(from) => self.is_relay && from != to,
+                    Unstarted | Interrupted => true,
+                };
+                if must_report {
                     progress.positions.insert(index, to);
                 }
-                match from.is_some() || shards.unstarted.remove(&index) {
-                    true => shards.reached.extend([(index, to)]),
-                    false => gaps.push((index, Some(to))),
+                match state {
+                    Unstarted | Reached(_) => shards.set(index, Reached(to)),
+                    // The position moves when the gap is queued.
+                    Interrupted => gaps.push((index, Some(to))),
                 }
             }
-            if shards.unstarted.is_empty() {
+            if shards.unstarted == 0 {
                 self.all_started.notify_one();
             }
         }
@@ -131,7 +169,7 @@ impl Output {
 
     /// Reports the positions of all shards that have one, if there are any.
     pub async fn send_positions(&self) {
-        if !self.shards.lock().reached.is_empty() {
+        if self.shards.lock().positions().next().is_some() {
             self.send_heartbeat().await;
         }
     }
@@ -143,7 +181,7 @@ impl Output {
         };
         // The message is sent under the lock, so that a position never follows a change or gap that lies beyond it.
         let shards = self.shards.lock();
-        let positions = shards.reached.clone();
+        let positions = shards.positions().collect();
         let kind = Some(Kind::Progress(Progress { positions }));
         permit.send(Ok(v1::WatchResponse { kind }));
     }
@@ -157,7 +195,9 @@ impl Output {
             Kind::Progress(_) => None,
         };
         let mut shards = self.shards.lock();
-        shards.reached.extend(moved);
+        if let Some((index, to)) = moved {
+            shards.set(index, Reached(to));
+        }
         permit.send(Ok(v1::WatchResponse { kind: Some(kind) }));
         Some(())
     }
