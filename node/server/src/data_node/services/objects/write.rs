@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::OPS_PER_REQUEST_MAX;
 use understudy_proto::limits::{COPIES_MAX, NAME_BYTES_MAX};
-use understudy_proto::{NodeId, Sequence, ShardId, v1};
+use understudy_proto::{NamespaceId, NodeId, RequestId, Sequence, ShardId, v1};
 use understudy_protocol::features::Feature;
 use understudy_protocol::record::conflict::resolution;
 use understudy_protocol::request::{Op, Precondition, Request as ShardRequest};
@@ -37,6 +37,7 @@ use understudy_wire as wire;
 
 /// A validated write, ready for its shard.
 pub(super) struct CheckedWrite {
+    pub namespace: NamespaceId,
     pub shard: ShardId,
     pub write: ClientWrite,
     pub claim: IdClaim,
@@ -125,62 +126,96 @@ pub(super) fn check(
     let consent = wire::to_consent(request)?;
     let id = request_ids::of_write(request)?;
     let namespace = namespace?;
+    check_options(request)?;
+    if consent.is_some() {
+        node.check_consent(&namespace)?;
+    }
+    (node.check_write)(&namespace, request)?;
+    // Any process may retry a keyed write. So no caller can release its outcome, or know that an attempt is the first.
+    let is_keyed = id.client.is_keyed();
+    let floor = Sequence(if is_keyed { 0 } else { request.answered_upto });
+    let (routed, consent) = match wire::to_call(request, namespace.shards)? {
+        Some((mut call, index)) => {
+            call.first_attempt &= !is_keyed;
+            let call = ShardRequest::call(id, namespace.fingerprint_id(), call, floor);
+            (route_call(node, &namespace, index, call), None)
+        }
+        None => (route_ops(node, &namespace, request, id, floor)?, consent),
+    };
+    let site = node.site_of(&request.site);
+    let track_site = namespace.settings.primary_near_writers && !site.is_empty();
+    Ok(CheckedWrite {
+        namespace: namespace.id,
+        shard: routed.shard,
+        write: ClientWrite {
+            request: routed.request,
+            copies: request.copies,
+            deadline: Deadline::after(arrived, request.deadline_ms).0,
+            consent,
+            site: track_site.then(|| site.into()),
+            is_bulk: false,
+        },
+        claim: IdClaim {
+            client: id.client,
+            reads_only: routed.reads_only.then_some(namespace),
+        },
+        primary: routed.primary,
+        keys: routed.keys,
+    })
+}
+
+#[inline]
+fn check_options(request: &v1::ExecuteRequest) -> Result<(), Failure> {
     if request.copies >= COPIES_MAX {
-        return Err(Failure::field(
-            "copies",
-            format!("at most {} secondaries", COPIES_MAX - 1),
-        ));
+        let why = format!("at most {} secondaries", COPIES_MAX - 1);
+        return Err(Failure::field("copies", why));
     }
     let site = &request.site;
     if site.len() > NAME_BYTES_MAX || site.chars().any(char::is_control) {
         let why = format!("at most {NAME_BYTES_MAX} bytes, without control characters");
         return Err(Failure::field("site", why));
     }
-    if consent.is_some() {
-        node.check_consent(&namespace)?;
+    Ok(())
+}
+
+/// The parts of a [`CheckedWrite`] that depend on the kind of write.
+struct Routed {
+    shard: ShardId,
+    primary: Option<NodeId>,
+    request: ShardRequest,
+    keys: Vec<Bytes>,
+    reads_only: bool,
+}
+
+#[inline]
+fn route_call(node: &Node, namespace: &Namespace, index: u32, request: ShardRequest) -> Routed {
+    let shard = namespace
+        .shard(index)
+        .expect("the index is below the count");
+    let primary = node.other_primary(shard);
+    if primary.is_none() {
+        let usage = &node.counts.usage;
+        usage.count_traffic(namespace.id, Traffic::FunctionCall);
     }
-    (node.check_write)(&namespace, request)?;
-    let caller_site = node.site_of(&request.site);
-    let track_site = namespace.settings.primary_near_writers && !caller_site.is_empty();
-    let site = track_site.then(|| caller_site.into());
-    let deadline = Deadline::after(arrived, request.deadline_ms).0;
-    // Any process may retry a keyed write. So no caller can release its outcome, or know that an attempt is the first.
-    let is_keyed = id.client.is_keyed();
-    let floor = Sequence(if is_keyed { 0 } else { request.answered_upto });
-    if let Some((mut function_call, index)) = wire::to_call(request, namespace.shards)? {
-        function_call.first_attempt &= !is_keyed;
-        let shard = namespace
-            .shard(index)
-            .expect("the index is below the count");
-        let shard_request =
-            ShardRequest::call(id, namespace.fingerprint_id(), function_call, floor);
-        let write = ClientWrite {
-            request: shard_request,
-            copies: request.copies,
-            deadline,
-            consent: None,
-            site,
-            is_bulk: false,
-        };
+    Routed {
+        shard,
+        primary,
+        request,
         // A function returns its output as an object without a key, so the response needs no keys.
-        let keys = Vec::new();
-        let claim = IdClaim {
-            client: id.client,
-            reads_only: None,
-        };
-        let primary = node.other_primary(shard);
-        if primary.is_none() {
-            let usage = &node.counts.usage;
-            usage.count_traffic(namespace.id, Traffic::FunctionCall);
-        }
-        return Ok(CheckedWrite {
-            shard,
-            write,
-            claim,
-            primary,
-            keys,
-        });
+        keys: Vec::new(),
+        reads_only: false,
     }
+}
+
+/// Validates the operations and conditions, and moves them out of `request`.
+#[inline]
+fn route_ops(
+    node: &Node,
+    namespace: &Namespace,
+    request: &mut v1::ExecuteRequest,
+    id: RequestId,
+    floor: Sequence,
+) -> Result<Routed, Failure> {
     let conflict = request
         .resolves
         .clone()
@@ -192,7 +227,7 @@ pub(super) fn check(
         Some(_) => wire::to_resolution(ops, conditions, request.shard, shards),
         None => wire::to_content(ops, conditions, request.shard, shards, may_span),
     };
-    let content = content.map_err(|failure| qualify_after_restore(&namespace, failure))?;
+    let content = content.map_err(|failure| qualify_after_restore(namespace, failure))?;
     let shard = namespace
         .shard(content.shard_index)
         .expect("the index is below the count");
@@ -200,7 +235,7 @@ pub(super) fn check(
     let primary = node.other_primary(shard);
     if primary.is_none() {
         let usage = &node.counts.usage;
-        usage.count_update(namespace.id, caller_site, &content.ops);
+        usage.count_update(namespace.id, node.site_of(&request.site), &content.ops);
         let keys = content.ops.iter().map(Op::key);
         let keys = keys.chain(content.preconditions.iter().map(Precondition::key));
         if may_span && namespace.layout().spans_shards(keys) {
@@ -217,26 +252,16 @@ pub(super) fn check(
     };
     let (ops, preconditions) = (content.ops, content.preconditions);
     let origin = namespace.fingerprint_id();
-    let shard_request = match conflict {
+    let request = match conflict {
         None => ShardRequest::new(id, origin, ops, preconditions, floor),
         Some(conflict) => resolution(id, origin, conflict, ops, preconditions, floor),
     };
-    Ok(CheckedWrite {
+    Ok(Routed {
         shard,
-        write: ClientWrite {
-            request: shard_request,
-            copies: request.copies,
-            deadline,
-            consent,
-            site,
-            is_bulk: false,
-        },
-        claim: IdClaim {
-            client: id.client,
-            reads_only: reads_only.then_some(namespace),
-        },
         primary,
+        request,
         keys,
+        reads_only,
     })
 }
 
@@ -422,7 +447,7 @@ impl<'a> Write<'a> {
             }
             _ => None,
         };
-        let (shard, mut step) = loop {
+        let (namespace_id, shard, mut step) = loop {
             let refusal = {
                 let checked = match may_forward || !self.is_small {
                     true => check(node, namespace, &mut request.clone(), arrived),
@@ -431,7 +456,8 @@ impl<'a> Write<'a> {
                 match checked {
                     Ok(mut write) => {
                         write.mark_bulk(caller);
-                        break (write.shard, start(node, caller, write, may_forward, trace)?);
+                        let (id, shard) = (write.namespace, write.shard);
+                        break (id, shard, start(node, caller, write, may_forward, trace)?);
                     }
                     Err(failure) if lacks_transactions(request, &failure) => failure,
                     Err(failure) => return Err(failure),
@@ -462,7 +488,8 @@ impl<'a> Write<'a> {
         if request.site.is_empty() {
             request.site.clone_from(&node.site);
         }
-        node.count_traffic(&request.namespace, Traffic::Forwarded);
+        let usage = &node.counts.usage;
+        usage.count_traffic(namespace_id, Traffic::Forwarded);
         let shards = [shard];
         let mut forward = node.forward(caller, to, &shards, deadline);
         // A function call depends on the node that has built it.
