@@ -201,19 +201,23 @@ impl Syncing<'_> {
         FeatureLevel::from_wire(bytes.map_or(0, u32::from_be_bytes))
     }
 
-    /// Reads the checkpoint. `Some(None)` means that the stored value is invalid.
     pub(super) fn stored_checkpoint(
         &self,
         tier: ReadTier,
-    ) -> Result<Option<Option<Checkpoint>>, rocksdb::Error> {
-        let stored = self.db.store_value(StoreKey::Journal, tier)?;
-        Ok(stored.map(|bytes| Checkpoint::decode(&bytes)))
+    ) -> Result<StoredCheckpoint, rocksdb::Error> {
+        let Some(bytes) = self.db.store_value(StoreKey::Journal, tier)? else {
+            return Ok(StoredCheckpoint::Absent);
+        };
+        Ok(Checkpoint::decode(&bytes).map_or(StoredCheckpoint::Invalid, StoredCheckpoint::Valid))
     }
 
     /// Returns the checkpoint in RocksDB's SST files. `None` if there is none yet or it is unreadable; the next flush
     /// writes one.
     pub(super) fn flushed_checkpoint(&self) -> Option<Checkpoint> {
-        self.stored_checkpoint(ReadTier::Persisted).ok()??
+        match self.stored_checkpoint(ReadTier::Persisted) {
+            Ok(StoredCheckpoint::Valid(checkpoint)) => Some(checkpoint),
+            _ => None,
+        }
     }
 
     pub(super) fn has_journal(&self) -> bool {
@@ -242,6 +246,14 @@ impl Syncing<'_> {
             _ => Ok(()),
         }
     }
+}
+
+/// The journal checkpoint that RocksDB has.
+pub(super) enum StoredCheckpoint {
+    /// The store has no journal.
+    Absent,
+    Invalid,
+    Valid(Checkpoint),
 }
 
 fn journal_failure(error: &io::Error) -> WriteFailure {

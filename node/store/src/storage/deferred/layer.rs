@@ -1,7 +1,7 @@
 //! A layer of the deferred buffer: consecutive rounds (group commits), with a table for each shard.
 
 use super::log::Logs;
-use super::sorted::{Sorted, Value};
+use super::sorted::{Sorted, Value, Written};
 use super::table::Table;
 use crate::journal::Checkpoint;
 use crate::storage::changes::{Encoded, Entry};
@@ -67,8 +67,8 @@ impl Layer {
         Some(())
     }
 
-    /// Looks up a key. `Some(None)` is a deleted key, and `None` an unchanged one.
-    pub(super) fn get(&self, shard: ShardId, family: Family, key: &[u8]) -> Option<Option<Value>> {
+    /// Returns the last change of a key, or `None` if the layer has none.
+    pub(super) fn get(&self, shard: ShardId, family: Family, key: &[u8]) -> Option<Written<Value>> {
         let mut table = self.tables.get(&shard)?.lock();
         table.get(&self.rounds, family, key)
     }

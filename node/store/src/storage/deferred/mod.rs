@@ -5,7 +5,7 @@
 //! overwritten in the meantime is written only once.
 //!
 //! The buffer has two *layers*, young and old. A layer keeps the encoded rounds (group commits), and has one `table`
-//! for each shard, which only lists the places of the shard's changes. Readers build the indexes that they need.
+//! for each shard, which only lists the locations of the shard's changes. Readers build the indexes that they need.
 //!
 //! # Why reads see all durable data
 //!
@@ -44,7 +44,7 @@ pub(super) use drain_state::{Refusal, Work};
 pub(super) use gaps::{Gap, Gaps};
 pub(super) use layer::{Layer, Origin};
 pub(super) use log::{ALL_VERSIONS, Logs, Versions};
-pub(super) use sorted::{Entries, Sorted, Value};
+pub(super) use sorted::{Entries, Sorted, Value, Written};
 
 use super::changes::{Change, Encoded, Entry};
 use super::keys::{self, Family};
@@ -164,7 +164,12 @@ impl Deferred {
         let mut keys = patch::large_objects(round).peekable();
         keys.peek()?;
         let (no_rotation, layers) = (self.rotation.lock(), self.layers.read());
-        let base = |key| layers.young.get(keys::owner(key), Family::Objects, key)?;
+        let base = |key| {
+            layers
+                .young
+                .get(keys::owner(key), Family::Objects, key)?
+                .value()
+        };
         let bases = BTreeMap::from_iter(keys.map(|key| (key, base(key).map(Value::into_stored))));
         drop(layers);
         *round = patch::rewrite(round, bases)?;
@@ -202,8 +207,8 @@ impl Deferred {
     ) -> Result<Option<Value>, E> {
         let (shard, layers) = (keys::owner(key), self.layers.read());
         let young = layers.young.get(shard, family, key);
-        if let Some(value) = young.or_else(|| layers.old.as_ref()?.get(shard, family, key)) {
-            return Ok(value);
+        if let Some(written) = young.or_else(|| layers.old.as_ref()?.get(shard, family, key)) {
+            return Ok(written.value());
         }
         let (rotations, sees_all_writes) = (layers.rotations, layers.sees_all_writes);
         drop(layers);

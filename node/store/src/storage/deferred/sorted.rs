@@ -57,6 +57,27 @@ impl Value {
     }
 }
 
+/// The last change of a key, which hides the key's value in older layers and in RocksDB.
+pub(in crate::storage) enum Written<V> {
+    Value(V),
+    Deleted,
+}
+
+impl<V> Written<V> {
+    pub fn value(self) -> Option<V> {
+        match self {
+            Written::Value(value) => Some(value),
+            Written::Deleted => None,
+        }
+    }
+}
+
+impl<V> From<Option<V>> for Written<V> {
+    fn from(value: Option<V>) -> Written<V> {
+        value.map_or(Written::Deleted, Written::Value)
+    }
+}
+
 /// The value of each patched object after its newest patch.
 pub(super) type Patched = BTreeMap<Key, Bytes>;
 
@@ -105,11 +126,11 @@ impl Sorted {
         self.deleted.push(range);
     }
 
-    /// Looks up a key. `Some(None)` is a deleted key, and `None` an unchanged one.
-    pub fn get(&self, key: &[u8]) -> Option<Option<&Value>> {
+    /// Returns the last change of a key, or `None` if the key is unchanged.
+    pub fn get(&self, key: &[u8]) -> Option<Written<&Value>> {
         match self.keys.get(key) {
-            Some(value) => Some(value.as_ref()),
-            None => self.covering_range(key).map(|_| None),
+            Some(value) => Some(value.as_ref().into()),
+            None => self.covering_range(key).map(|_| Written::Deleted),
         }
     }
 

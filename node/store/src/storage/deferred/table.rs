@@ -1,11 +1,14 @@
-//! The changes of one shard in one layer. A write only adds the change's place to a list.
+//! The changes of one shard in one layer of the deferred buffer, and the indexes that find them.
 //!
-//! There are three kinds of index over that list: a hash map for reads of one key, a sorted map for range reads and
-//! drains, and the logs by version. Each catches up with the list when it is used. So a secondary, which rarely reads,
-//! builds nothing before the drain.
+//! The layer owns the bytes: a list of encoded group commits, which every method gets as `rounds`. A table stores only
+//! the location of each change in them, so a write costs one push.
+//!
+//! There are three kinds of index over the locations: a hash map for reads of one key, a sorted map for range reads and
+//! for the bulk write to RocksDB, and the logs by version. Each index catches up with the list when it is used. So a
+//! secondary, which rarely reads, builds nothing before the bulk write.
 
 use super::log::Logs;
-use super::sorted::{Patched, Sorted, Value};
+use super::sorted::{Patched, Sorted, Value, Written};
 use crate::storage::changes::{Change, Encoded, Entry};
 use crate::storage::keys::{Family, Key};
 use crate::storage::patch;
@@ -22,7 +25,7 @@ const FAMILIES: usize = Family::ALL.len();
 
 #[derive(Debug)]
 pub(super) struct Table {
-    places: Vec<Place>,
+    locations: Vec<Location>,
     /// The families that have changes, one bit each.
     families: u8,
     /// Random, so that clients cannot choose keys whose hashes collide.
@@ -32,19 +35,22 @@ pub(super) struct Table {
     patched: Patched,
 }
 
-/// The place of a change in the layer's rounds.
+/// The location of a change in the layer's group commits.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct Location {
+    /// The index of the group commit.
     round: u32,
+    /// The offset in its bytes.
     offset: u32,
+    /// The families that the change affects, one bit each.
     families: u8,
 }
 
 #[derive(Debug, Default)]
 struct Hashed {
-    /// The number of places that the index covers.
+    /// The number of locations that the index covers.
     covered: usize,
-    /// The last change of any key with this hash, as an index into the places.
+    /// The last change of any key with this hash, as an index into the locations.
     last: FxHashMap<u64, u32>,
     /// True if a range was deleted, which only the sorted map can express.
     has_range: bool,
@@ -62,7 +68,7 @@ fn bit(family: Family) -> u8 {
     1 << family as u8
 }
 
-impl Place {
+impl Location {
     #[inline]
     fn entry(self, rounds: &[Encoded]) -> (&Encoded, Entry<'_>) {
         let round = &rounds[self.round as usize];
@@ -73,7 +79,7 @@ impl Place {
 impl Table {
     pub fn new() -> Table {
         Table {
-            places: Vec::new(),
+            locations: Vec::new(),
             families: 0,
             seed: RandomState::new().hash_one(()),
             hashed: Default::default(),
@@ -91,7 +97,7 @@ impl Table {
         };
         self.families |= families;
         // The length of a journal frame has 32 bits.
-        self.places.push(Place {
+        self.locations.push(Location {
             round: round as u32,
             offset: entry.offset as u32,
             families,
@@ -101,7 +107,10 @@ impl Table {
     /// Computes the object of a patch that is about to be appended. Returns the bytes that this adds to the layer, or `None`
     /// if the table lacks the patch's base.
     pub fn patch(&mut self, rounds: &[Encoded], key: &[u8], patch: &[u8]) -> Option<usize> {
-        let base = self.get(rounds, Family::Objects, key)??.into_stored();
+        let base = self
+            .get(rounds, Family::Objects, key)?
+            .value()?
+            .into_stored();
         let object = patch::apply(&base, patch)?;
         let bytes = object.len();
         let old = self.patched.insert(Key::from_slice(key), object);
@@ -110,7 +119,7 @@ impl Table {
     }
 
     pub fn changes(&self) -> usize {
-        self.places.len()
+        self.locations.len()
     }
 
     pub fn families(&self) -> impl Iterator<Item = Family> + use<> {
@@ -124,12 +133,17 @@ impl Table {
         rounds: &'a [Encoded],
         count: usize,
     ) -> impl Iterator<Item = Entry<'a>> {
-        let places = self.places[count..].iter();
-        places.map(|place| place.entry(rounds).1)
+        let locations = self.locations[count..].iter();
+        locations.map(|location| location.entry(rounds).1)
     }
 
-    /// Looks up a key. `Some(None)` is a deleted key, and `None` an unchanged one.
-    pub fn get(&mut self, rounds: &[Encoded], family: Family, key: &[u8]) -> Option<Option<Value>> {
+    /// Returns the last change of a key, or `None` if the table has none.
+    pub fn get(
+        &mut self,
+        rounds: &[Encoded],
+        family: Family,
+        key: &[u8],
+    ) -> Option<Written<Value>> {
         if self.families & bit(family) == 0 {
             return None;
         }
@@ -137,31 +151,33 @@ impl Table {
         let hashed = &self.hashed[family as usize];
         if !hashed.has_range {
             let at = *hashed.last.get(&xxh3_64_with_seed(key, self.seed))?;
-            let (round, entry) = self.places[at as usize].entry(rounds);
+            let (round, entry) = self.locations[at as usize].entry(rounds);
             match entry.change() {
                 Change::Key(found, value) if found == key => {
-                    return Some(value.map(|value| Value::Stored(round.extract(value))));
+                    let value = value.map(|value| Value::Stored(round.extract(value)));
+                    return Some(value.into());
                 }
                 Change::Patch(found, _) if found == key => {
-                    return Some(Some(Value::Stored(self.patched[key].clone())));
+                    return Some(Written::Value(Value::Stored(self.patched[key].clone())));
                 }
                 Change::Put(put) if *put.object_key(entry.shard) == *key => {
-                    return Some(Some(Value::Put(round.extract(put.record))));
+                    return Some(Written::Value(Value::Put(round.extract(put.record))));
                 }
                 // Another key has the same hash.
                 _ => {}
             }
         }
-        Some(self.sorted(rounds, family)?.get(key)?.map(Value::copied))
+        let written = self.sorted(rounds, family)?.get(key)?;
+        Some(written.value().map(Value::copied).into())
     }
 
     fn hash(&mut self, rounds: &[Encoded], family: Family) {
         let hashed = &mut self.hashed[family as usize];
-        for (at, place) in (hashed.covered..).zip(&self.places[hashed.covered..]) {
-            if place.families & bit(family) == 0 {
+        for (at, location) in (hashed.covered..).zip(&self.locations[hashed.covered..]) {
+            if location.families & bit(family) == 0 {
                 continue;
             }
-            let (_, entry) = place.entry(rounds);
+            let (_, entry) = location.entry(rounds);
             let hash = match entry.change() {
                 Change::Key(key, _) | Change::Patch(key, _) => xxh3_64_with_seed(key, self.seed),
                 Change::Put(put) => xxh3_64_with_seed(&put.object_key(entry.shard), self.seed),
@@ -172,24 +188,24 @@ impl Table {
             };
             hashed.last.insert(hash, at as u32);
         }
-        hashed.covered = self.places.len();
+        hashed.covered = self.locations.len();
     }
 
     /// Returns the changes in a family other than the log. A clone of the `Arc` sees no later change.
     pub fn sorted(&mut self, rounds: &[Encoded], family: Family) -> Option<&Arc<Sorted>> {
-        self.sort(rounds, family, self.places.len());
+        self.sort(rounds, family, self.locations.len());
         self.sorted.keys[family as usize].as_ref()
     }
 
     pub fn logs(&mut self, rounds: &[Encoded]) -> Option<&Arc<Logs>> {
-        self.sort(rounds, Family::Log, self.places.len());
+        self.sort(rounds, Family::Log, self.locations.len());
         self.sorted.logs.as_ref()
     }
 
     /// Sorts one step if more than that remains. Returns whether it did.
     pub fn sort_step(&mut self, rounds: &[Encoded], family: Family) -> bool {
         let end = self.sorted.covered[family as usize] + STEP;
-        let is_large = end < self.places.len();
+        let is_large = end < self.locations.len();
         if is_large {
             self.sort(rounds, family, end);
         }
@@ -198,10 +214,10 @@ impl Table {
 
     fn sort(&mut self, rounds: &[Encoded], family: Family, end: usize) {
         let start = std::mem::replace(&mut self.sorted.covered[family as usize], end);
-        let places = self.places[start..end].iter();
-        let mut changes = places
-            .filter(|place| place.families & bit(family) != 0)
-            .map(|place| place.entry(rounds))
+        let locations = self.locations[start..end].iter();
+        let mut changes = locations
+            .filter(|location| location.families & bit(family) != 0)
+            .map(|location| location.entry(rounds))
             .peekable();
         if changes.peek().is_none() {
             return;

@@ -5,7 +5,7 @@ use crate::journal::{self, Checkpoint, Journal, Replay};
 use crate::storage::changes::{Change, Changes, Encoded, LogChange};
 use crate::storage::database::Database;
 use crate::storage::deferred::{Bulk, Layer, Origin};
-use crate::storage::durability::Durability;
+use crate::storage::durability::{Durability, StoredCheckpoint};
 use crate::storage::keys::Family;
 use crate::storage::open_error::{OpenError, from_recovery, from_rocksdb, io_error};
 use crate::wal::{RecoveredWal, RecoveryError};
@@ -23,9 +23,8 @@ const BATCH_HEAD_BYTES: usize = 12;
 pub(super) fn recover(database: &Database, logs: RecoveredWal) -> Result<(), OpenError> {
     let stored = database.syncing().stored_checkpoint(ReadTier::All);
     let durability = match stored.map_err(|e| from_rocksdb(&e))? {
-        Some(checkpoint) => {
-            let checkpoint =
-                checkpoint.ok_or_else(|| damaged("its journal checkpoint is invalid"))?;
+        StoredCheckpoint::Invalid => return Err(damaged("its journal checkpoint is invalid")),
+        StoredCheckpoint::Valid(checkpoint) => {
             let journal = replay(database, checkpoint)?;
             logs.retire().map_err(from_recovery)?;
             // The level was read before the replay.
@@ -33,7 +32,7 @@ pub(super) fn recover(database: &Database, logs: RecoveredWal) -> Result<(), Ope
                 .syncing()
                 .use_journal(journal, database.level.durable())
         }
-        None => {
+        StoredCheckpoint::Absent => {
             let has_frames = journal::has_frames(&database.disk.dir);
             if has_frames.map_err(|e| io_error("look for a journal", &e))? {
                 return Err(damaged("it has a journal but no checkpoint"));
@@ -69,7 +68,7 @@ fn replay(database: &Database, from: Checkpoint) -> Result<Journal, OpenError> {
 /// Replays a damaged journal up to the damage. The store must accept no writes afterwards.
 pub(super) fn replay_readable(database: &Database) -> Result<(), OpenError> {
     let stored = database.syncing().stored_checkpoint(ReadTier::All);
-    let Some(Some(from)) = stored.map_err(|e| from_rocksdb(&e))? else {
+    let StoredCheckpoint::Valid(from) = stored.map_err(|e| from_rocksdb(&e))? else {
         return Ok(());
     };
     let (mut replay, _) = Replay::readable(&database.disk.dir, from).map_err(from_recovery)?;

@@ -8,7 +8,7 @@ use super::gap_detection::Stretch;
 use super::log_ends::LogEnds;
 use super::order::Order;
 use crate::storage::decode::{corrupt, current, read_error};
-use crate::storage::deferred::{Deferred, Entries, Gap, Overlay, Value};
+use crate::storage::deferred::{Deferred, Entries, Gap, Overlay, Value, Written};
 use crate::storage::keys::{self, Family, KeyRange};
 use crate::storage::rocks::{Rocks, bounds};
 use bytes::Bytes;
@@ -75,13 +75,9 @@ impl<'a> ReadView<'a> {
     }
 
     pub fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if let Some(value) = self
-            .overlay
-            .tables(family)
-            .iter()
-            .find_map(|it| it.get(key))
-        {
-            return Ok(value.map(|value| value.copied().into_stored()));
+        let mut tables = self.overlay.tables(family).iter();
+        if let Some(written) = tables.find_map(|it| it.get(key)) {
+            return Ok(written.value().map(|value| value.copied().into_stored()));
         }
         let value = self
             .snapshot
@@ -299,19 +295,19 @@ impl<'a> ReadView<'a> {
             let db_value = db_entry
                 .filter(|(at, _)| *at == key)
                 .map(|(_, value)| value);
-            let mut newest: Option<Option<&Value>> = None;
+            let mut newest: Option<Written<&Value>> = None;
             for ((table, head), iter) in tables.iter().zip(&mut heads).zip(&mut iters) {
                 let in_table = match *head {
                     Some((at, value)) if at[..] == *key => {
                         *head = order.next(iter);
-                        Some(value.as_ref())
+                        Some(value.as_ref().into())
                     }
-                    _ => table.covering_range(key).map(|_| None),
+                    _ => table.covering_range(key).map(|_| Written::Deleted),
                 };
                 newest = newest.or(in_table);
             }
             let value = match newest {
-                Some(value) => value.map(|value| value.stored(&mut scratch)),
+                Some(written) => written.value().map(|value| value.stored(&mut scratch)),
                 None => db_value,
             };
             #[cfg(test)]
