@@ -38,6 +38,9 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
+/// The result of a gRPC method.
+pub type Reply<T> = Result<tonic::Response<T>, tonic::Status>;
+
 /// Serves a gRPC port with at most `connections_max` connections at a time. When `stop` fires, closes the port and
 /// waits for the open calls.
 pub async fn serve(

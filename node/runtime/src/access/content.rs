@@ -91,9 +91,46 @@ fn refers_to_file(op: &v1::Op) -> bool {
     component == COMPONENT.as_bytes()
 }
 
-impl NeedsRights for v1::ReadRequest {
-    fn check(&self, rights: &Rights) -> Result<(), Failure> {
-        require_keys(rights, &self.namespace, &self.keys)
+/// Implements [`NeedsRights`] for messages that have a field `namespace`, and are not admin commands.
+macro_rules! needs_rights {
+    (|$request:ident, $rights:ident| $($message:ty => $check:expr;)+) => {
+        $(impl NeedsRights for $message {
+            fn check(&self, $rights: &Rights) -> Result<(), Failure> {
+                let $request = self;
+                $check
+            }
+
+            fn on(&self) -> String {
+                describe_namespace(&self.namespace)
+            }
+        })+
+    };
+}
+
+needs_rights! { |it, rights|
+    v1::ReadRequest => require_keys(rights, &it.namespace, &it.keys);
+    v1::ReadManyRequest => require_keys(rights, &it.namespace, &it.keys);
+    v1::ScanRequest => require_keys(rights, &it.namespace, &[range_prefix(&it.prefix, &it.start, &it.end)]);
+    v1::CountRequest => require_keys(rights, &it.namespace, &[range_prefix(&it.prefix, &it.start, &it.end)]);
+    v1::WatchRequest => require_keys(rights, &it.namespace, &[&it.prefix]);
+    v1::subscribe_request::Begin => require_keys(rights, &it.namespace, &it.scope);
+    v1::ListSubscribersRequest => rights.require_to_decide(Right::Read, all_of(&it.namespace));
+    // Only the primary knows which keys each message concerns, so the service checks those.
+    v1::TellRequest => rights.require(Right::Read, Resource::Namespace { namespace: &it.namespace });
+    // These need the right to read the entire log, because records are returned in full even if the request filters by key.
+    v1::FollowRequest => rights.require(Right::Read, log_of(&it.namespace));
+    v1::ListConflictsRequest => rights.require_to_decide(Right::Read, log_of(&it.namespace));
+    v1::GetConflictRequest => rights.require_to_decide(Right::Read, log_of(&it.namespace));
+    v1::ListOrphansRequest => match it.namespace.as_str() {
+        "" => rights.require(Right::Read, Resource::AllNamespaces),
+        namespace => rights.require(Right::Read, log_of(namespace)),
+    };
+}
+
+/// Any authenticated caller may get a route. The node that it then calls reports the exact right that is missing.
+impl NeedsRights for v1::RouteRequest {
+    fn check(&self, _rights: &Rights) -> Result<(), Failure> {
+        Ok(())
     }
 
     fn on(&self) -> String {
@@ -101,17 +138,11 @@ impl NeedsRights for v1::ReadRequest {
     }
 }
 
-impl NeedsRights for v1::ReadManyRequest {
-    fn check(&self, rights: &Rights) -> Result<(), Failure> {
-        require_keys(rights, &self.namespace, &self.keys)
-    }
-
-    fn on(&self) -> String {
-        describe_namespace(&self.namespace)
-    }
+fn log_of(namespace: &str) -> Resource<'_> {
+    Resource::Log { namespace }
 }
 
-/// Requires the right to read each of the keys.
+/// Requires the right to read each of the keys or prefixes.
 fn require_keys(
     rights: &Rights,
     namespace: &str,
@@ -122,30 +153,6 @@ fn require_keys(
     }
     let mut keys = keys.iter().map(AsRef::as_ref);
     keys.try_for_each(|prefix| rights.require(Right::Read, Resource::Keys { namespace, prefix }))
-}
-
-impl NeedsRights for v1::ScanRequest {
-    fn check(&self, rights: &Rights) -> Result<(), Failure> {
-        let prefix = range_prefix(&self.prefix, &self.start, &self.end);
-        let namespace = self.namespace.as_str();
-        rights.require(Right::Read, Resource::Keys { namespace, prefix })
-    }
-
-    fn on(&self) -> String {
-        describe_namespace(&self.namespace)
-    }
-}
-
-impl NeedsRights for v1::CountRequest {
-    fn check(&self, rights: &Rights) -> Result<(), Failure> {
-        let prefix = range_prefix(&self.prefix, &self.start, &self.end);
-        let namespace = self.namespace.as_str();
-        rights.require(Right::Read, Resource::Keys { namespace, prefix })
-    }
-
-    fn on(&self) -> String {
-        describe_namespace(&self.namespace)
-    }
 }
 
 /// Returns a prefix of all keys that have `prefix` and lie in `start..end`.
@@ -171,56 +178,6 @@ fn common_prefix<'a>(start: &'a [u8], end: &[u8]) -> &'a [u8] {
     }
 }
 
-impl NeedsRights for v1::WatchRequest {
-    fn check(&self, rights: &Rights) -> Result<(), Failure> {
-        let (namespace, prefix) = (self.namespace.as_str(), &self.prefix[..]);
-        rights.require(Right::Read, Resource::Keys { namespace, prefix })
-    }
-
-    fn on(&self) -> String {
-        describe_namespace(&self.namespace)
-    }
-}
-
-impl NeedsRights for v1::subscribe_request::Begin {
-    fn check(&self, rights: &Rights) -> Result<(), Failure> {
-        let namespace = self.namespace.as_str();
-        if self.scope.is_empty() {
-            return rights.require(Right::Read, all_of(namespace));
-        }
-        let mut scope = self.scope.iter();
-        scope.try_for_each(|prefix| {
-            rights.require(Right::Read, Resource::Keys { namespace, prefix })
-        })
-    }
-
-    fn on(&self) -> String {
-        describe_namespace(&self.namespace)
-    }
-}
-
-impl NeedsRights for v1::ListSubscribersRequest {
-    fn check(&self, rights: &Rights) -> Result<(), Failure> {
-        rights.require_to_decide(Right::Read, all_of(&self.namespace))
-    }
-
-    fn on(&self) -> String {
-        describe_namespace(&self.namespace)
-    }
-}
-
-/// Only the primary knows which keys each message concerns, so the service checks those.
-impl NeedsRights for v1::TellRequest {
-    fn check(&self, rights: &Rights) -> Result<(), Failure> {
-        let namespace = self.namespace.as_str();
-        rights.require(Right::Read, Resource::Namespace { namespace })
-    }
-
-    fn on(&self) -> String {
-        describe_namespace(&self.namespace)
-    }
-}
-
 /// Needs the admin right, because differing replicas are rebuilt and their keys are returned.
 impl NeedsRights for v1::VerifyRequest {
     fn check(&self, rights: &Rights) -> Result<(), Failure> {
@@ -239,42 +196,6 @@ impl NeedsRights for v1::VerifyRequest {
         let compare = || format!("compare the copies of {}", self.on());
         // A verification takes many calls. Only the first is audited.
         self.after.is_none().then(compare)
-    }
-}
-
-/// Requires the right to read the entire log, because records are returned in full even if the request filters by key.
-macro_rules! needs_log_right {
-    ($($message:ty: $may:ident,)+) => {
-        $(impl NeedsRights for $message {
-            fn check(&self, rights: &Rights) -> Result<(), Failure> {
-                let namespace = self.namespace.as_str();
-                rights.$may(Right::Read, Resource::Log { namespace })
-            }
-
-            fn on(&self) -> String {
-                describe_namespace(&self.namespace)
-            }
-        })+
-    };
-}
-
-needs_log_right! {
-    v1::FollowRequest: require,
-    v1::ListConflictsRequest: require_to_decide,
-    v1::GetConflictRequest: require_to_decide,
-}
-
-impl NeedsRights for v1::ListOrphansRequest {
-    fn check(&self, rights: &Rights) -> Result<(), Failure> {
-        let resource = match self.namespace.as_str() {
-            "" => Resource::AllNamespaces,
-            namespace => Resource::Log { namespace },
-        };
-        rights.require(Right::Read, resource)
-    }
-
-    fn on(&self) -> String {
-        describe_namespace(&self.namespace)
     }
 }
 
@@ -302,17 +223,6 @@ impl NeedsRights for OutcomeLookup<'_> {
 
     fn on(&self) -> String {
         describe_namespace(&self.request.namespace)
-    }
-}
-
-/// Any authenticated caller may get a route. The node that it then calls reports the exact right that is missing.
-impl NeedsRights for v1::RouteRequest {
-    fn check(&self, _rights: &Rights) -> Result<(), Failure> {
-        Ok(())
-    }
-
-    fn on(&self) -> String {
-        describe_namespace(&self.namespace)
     }
 }
 

@@ -191,18 +191,6 @@ impl Principal {
         self.inner.kind == CallerKind::Admin
     }
 
-    /// Whether the caller may administrate the cluster, by certificate or by grant.
-    pub fn is_admin(&self) -> bool {
-        let granted = || {
-            let grants = self.inner.access.table().grants_of(self.name());
-            let privileges = Privileges::Granted(grants.unwrap_or_default());
-            let name = self.inner.name.clone();
-            Rights { name, privileges }.covers(Right::Admin, Resource::Cluster)
-        };
-        let is_client = matches!(self.inner.kind, CallerKind::Client { .. });
-        self.is_certified_admin() || (is_client && granted())
-    }
-
     /// Whether the caller is a process of the cluster, acting on its own behalf.
     pub fn is_member(&self) -> bool {
         matches!(self.inner.kind, CallerKind::Member(_))
@@ -496,7 +484,8 @@ pub(super) mod tests {
         updates.push(AccessUpdate::Switched(true));
         let access = access(&updates);
         assert!(cluster(&access, "bob").is_err() && cluster(&access, "carol").is_ok());
-        assert!(access.client("carol").is_admin() && !access.client("bob").is_admin());
+        let administrate = |name| access.client(name).require(Right::Admin, Resource::Cluster);
+        assert!(administrate("carol").is_ok() && administrate("bob").is_err());
         assert!(!access.client("carol").is_certified_admin());
         let anonymous = access.new_principal("".into(), CallerKind::Anonymous, None, "");
         assert_eq!(

@@ -4,13 +4,12 @@
 use super::NAMESPACE;
 use super::methods::Method;
 use crate::request_stats::Timer;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 use understudy_etcd::messages::Refusal;
 use understudy_etcd::refusal::{self, Refused};
 use understudy_proto::failure::{Applied, Failure, Reason};
 
-/// The result of a gRPC method.
-pub type Reply<T> = Result<Response<T>, Status>;
+pub use understudy_runtime::listening::Reply;
 
 /// Converts one of etcd's predefined errors to a status.
 pub fn status(refused: Refused) -> Status {
