@@ -31,7 +31,7 @@ use understudy_runtime::config::RelayConfig;
 use understudy_runtime::listening::{Listener, serve, server};
 use understudy_runtime::process::{RoleError, Stopper, stopper};
 use understudy_server::distribution::{
-    Advance, Change, Decided, Feed, FreshUpTo, Offer, Piece, Role, Source, SubscribeOut,
+    Advance, CatchUpItem, Change, Decided, Feed, FreshUpTo, Offer, Role, Source, SubscribeOut,
     SubscriberState, SubscriberStream, begin,
 };
 use understudy_server::relay::{self, Resources};
@@ -212,11 +212,11 @@ impl Origin {
 }
 
 impl Source for Origin {
-    fn lacking(
+    fn catch_up(
         &self,
         scope: &Scope,
         _has: Option<&SubscriberState>,
-    ) -> mpsc::Receiver<Result<Piece, Failure>> {
+    ) -> mpsc::Receiver<Result<CatchUpItem, Failure>> {
         let state = self.state().clone();
         let objects = state.objects.into_values();
         let update = Update {
@@ -228,7 +228,9 @@ impl Source for Origin {
         let offers = self.feed.offers();
         let waiting = offers.iter().map(|it| (it.update, it.opened)).collect();
         let (sender, receiver) = mpsc::channel(1);
-        sender.try_send(Ok(Piece::Last(update, waiting))).unwrap();
+        sender
+            .try_send(Ok(CatchUpItem::Last(update, waiting)))
+            .unwrap();
         receiver
     }
 

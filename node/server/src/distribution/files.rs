@@ -164,7 +164,7 @@ impl Transfer {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Piece, SubscriberState};
+    use super::super::{CatchUpItem, SubscriberState};
     use super::*;
     use futures::future::BoxFuture;
     use understudy_proto::large_file::LargeFile;
@@ -179,11 +179,11 @@ mod tests {
     const MIB: u64 = 1024 * 1024;
 
     impl Source for Parts {
-        fn lacking(
+        fn catch_up(
             &self,
             _scope: &Scope,
             _has: Option<&SubscriberState>,
-        ) -> mpsc::Receiver<Result<Piece, Failure>> {
+        ) -> mpsc::Receiver<Result<CatchUpItem, Failure>> {
             mpsc::channel(1).1
         }
 

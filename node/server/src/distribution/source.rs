@@ -9,9 +9,9 @@ use understudy_proto::scope::Scope;
 use understudy_proto::v1::subscribe_response::Update;
 use understudy_protocol::feed::{SubscriberState, UpdateId};
 
-/// One piece of a subscriber's catch-up.
+/// One item of the stream that brings a subscriber to the newest state.
 #[derive(Debug)]
-pub enum Piece {
+pub enum CatchUpItem {
     /// There is nothing to send yet, because the source is behind the subscriber or may be too stale.
     Behind,
     /// A part of the state; more follow.
@@ -22,13 +22,13 @@ pub enum Piece {
 
 /// The origin of the subscribers' state.
 pub trait Source: Send + Sync {
-    /// Streams the difference between `held`, the subscriber's state, and the newest state. A stream that ends without
-    /// `Piece::Last` was interrupted.
-    fn lacking(
+    /// Streams the difference between the subscriber's state, if it has one, and the newest state. A stream that ends without
+    /// `CatchUpItem::Last` was interrupted.
+    fn catch_up(
         &self,
         scope: &Scope,
-        held: Option<&SubscriberState>,
-    ) -> mpsc::Receiver<Result<Piece, Failure>>;
+        subscriber: Option<&SubscriberState>,
+    ) -> mpsc::Receiver<Result<CatchUpItem, Failure>>;
 
     /// Returns the large file with this hash, if the object refers to it, or will through an update that waits for
     /// consent.

@@ -8,7 +8,7 @@ use super::files::FileStream;
 use super::messages::to_wire;
 use super::parts::{in_parts, size_of};
 use super::send_permit::SendPermit;
-use super::source::{Piece, Source};
+use super::source::{CatchUpItem, Source};
 use futures::Stream;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -243,8 +243,8 @@ impl Subscriber {
     /// Runs one attempt of the catch-up. Returns false if this server is behind the subscriber.
     async fn try_catch_up(&mut self) -> Result<bool, Failure> {
         let mut permit = self.acquire_permit().await?;
-        let (scope, held) = (self.follower.scope(), self.follower.state());
-        let mut pieces = self.source.lacking(scope, held);
+        let (scope, state) = (self.follower.scope(), self.follower.state());
+        let mut items = self.source.catch_up(scope, state);
         loop {
             let interrupted = || {
                 let why =
@@ -252,13 +252,13 @@ impl Subscriber {
                 Failure::no(Reason::DeadlinePassed, why)
             };
             self.wait_for_empty_queue(&permit).await;
-            match pieces.recv().await.ok_or_else(interrupted)?? {
-                Piece::Behind => return Ok(false),
-                Piece::Part(update) => {
+            match items.recv().await.ok_or_else(interrupted)?? {
+                CatchUpItem::Behind => return Ok(false),
+                CatchUpItem::Part(update) => {
                     self.send(Kind::Update(update)).await?;
                     permit.release_if_slow();
                 }
-                Piece::Last(update, open_updates) => {
+                CatchUpItem::Last(update, open_updates) => {
                     let (through, is_full) = (wire::to_log_position(update.through), update.whole);
                     let offers = self.membership.feed.offers();
                     let mut kinds = vec![Kind::Update(update)];
@@ -449,11 +449,11 @@ mod tests {
     struct Nothing;
 
     impl Source for Nothing {
-        fn lacking(
+        fn catch_up(
             &self,
             _: &Scope,
             _: Option<&SubscriberState>,
-        ) -> mpsc::Receiver<Result<Piece, Failure>> {
+        ) -> mpsc::Receiver<Result<CatchUpItem, Failure>> {
             mpsc::channel(1).1
         }
 

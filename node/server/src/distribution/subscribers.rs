@@ -24,6 +24,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(10);
 /// The time for which an unacknowledged departure is repeated. After that, the subscriber's silence has the same
 /// effect.
 const DEPARTURE_TTL: Duration = Duration::from_secs(60);
+/// The default limit on the number of listed subscribers.
+const LISTED_DEFAULT: usize = 1_000;
 
 #[derive(Debug, Default)]
 pub struct Subscribers {
@@ -324,6 +326,15 @@ impl Subscribers {
         }
         entries
     }
+}
+
+/// Sorts a list of subscribers by name, and truncates it to a request's `limit`, where 0 means the default.
+pub fn keep_first_by_name(subscribers: &mut Vec<Subscriber>, limit: u32) {
+    subscribers.sort_by(|a, b| (&a.name, &a.subscriber_id).cmp(&(&b.name, &b.subscriber_id)));
+    subscribers.truncate(match limit as usize {
+        0 => LISTED_DEFAULT,
+        limit => limit.min(SUBSCRIBERS_MAX),
+    });
 }
 
 #[cfg(test)]

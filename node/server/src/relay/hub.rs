@@ -6,7 +6,8 @@
 //! no decisions.
 
 use crate::distribution::{
-    Advance, Decided, Feed, FreshUpTo, Offer, PART_BYTES, Piece, Source, SubscriberState, UpdateId,
+    Advance, CatchUpItem, Decided, Feed, FreshUpTo, Offer, PART_BYTES, Source, SubscriberState,
+    UpdateId,
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
@@ -294,31 +295,34 @@ fn to_update(part: Part<Kept>, cut_off: bool) -> io::Result<response::Update> {
 }
 
 impl Source for Hub {
-    fn lacking(
+    fn catch_up(
         &self,
         scope: &Scope,
         has: Option<&SubscriberState>,
-    ) -> mpsc::Receiver<Result<Piece, Failure>> {
+    ) -> mpsc::Receiver<Result<CatchUpItem, Failure>> {
         let (sender, receiver) = mpsc::channel(PARTS_MAX);
         let offers = self.feed.offers();
         let open_offers = offers.iter().map(|it| (it.update, it.opened)).collect();
         let has = has.map(|has| (has.at, &has.scope));
         let Some(catch_up) = self.state.lock().catch_up(scope, has) else {
             // The channel is empty, so the send succeeds.
-            drop(sender.try_send(Ok(Piece::Behind)));
+            drop(sender.try_send(Ok(CatchUpItem::Behind)));
             return receiver;
         };
         // Sending may read large objects from the disk, and waits for the subscriber.
         tokio::task::spawn_blocking(move || {
             let (cut_off, mut open_offers) = (catch_up.cut_off, Some(open_offers));
             catch_up.send(PART_BYTES as u64, |part| {
-                let piece = match to_update(part, cut_off) {
-                    Ok(update) if update.more => Ok(Piece::Part(update)),
-                    Ok(update) => Ok(Piece::Last(update, open_offers.take().unwrap_or_default())),
+                let item = match to_update(part, cut_off) {
+                    Ok(update) if update.more => Ok(CatchUpItem::Part(update)),
+                    Ok(update) => Ok(CatchUpItem::Last(
+                        update,
+                        open_offers.take().unwrap_or_default(),
+                    )),
                     Err(error) => Err(unreadable(&error)),
                 };
-                let is_readable = piece.is_ok();
-                sender.blocking_send(piece).is_ok() && is_readable
+                let is_readable = item.is_ok();
+                sender.blocking_send(item).is_ok() && is_readable
             });
         });
         receiver

@@ -1,14 +1,14 @@
 //! The `Distribution` service of a relay: subscribers and further relays, served from its cache.
 
 use super::hub::Hub;
-use crate::distribution::{Role, SubscribeOut, SubscriberStream, begin};
+use crate::distribution::{Role, SubscribeOut, SubscriberStream, begin, keep_first_by_name};
 use futures::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Streaming};
 use understudy_proto::failure::{Failure, Reason};
-use understudy_proto::limits::{SUBSCRIBERS_CATCHING_UP_MAX, SUBSCRIBERS_MAX};
+use understudy_proto::limits::SUBSCRIBERS_CATCHING_UP_MAX;
 use understudy_proto::scope::Scope;
 use understudy_proto::v1::distribution_server::Distribution;
 use understudy_proto::v1::subscribe_request::Begin;
@@ -18,10 +18,8 @@ use understudy_proto::v1::{
 };
 use understudy_runtime::access::principal_of;
 use understudy_runtime::config::{RelayConfig, is_unspecified};
+use understudy_runtime::listening::Reply;
 use understudy_runtime::ports::advertised;
-
-/// The default limit on the number of listed subscribers.
-const LISTED_DEFAULT: usize = 1_000;
 
 /// The service on a relay's public port.
 #[derive(Clone, Debug)]
@@ -115,7 +113,7 @@ impl Distribution for RelayServer {
     async fn subscribe(
         &self,
         request: Request<Streaming<SubscribeRequest>>,
-    ) -> Result<Response<SubscribeOut>, Status> {
+    ) -> Reply<SubscribeOut> {
         let (_, begin, incoming) = begin::receive(request).await?;
         self.check_namespace(&begin.namespace)?;
         let scope = self.scope(&begin)?;
@@ -179,19 +177,15 @@ impl Distribution for RelayServer {
     async fn list_subscribers(
         &self,
         request: Request<ListSubscribersRequest>,
-    ) -> Result<Response<ListSubscribersResponse>, Status> {
+    ) -> Reply<ListSubscribersResponse> {
         let caller = principal_of(&request)?;
         let request = request.into_inner();
         caller.check(&request)?;
         self.check_namespace(&request.namespace)?;
-        let limit = match request.limit as usize {
-            0 => LISTED_DEFAULT,
-            limit => limit.min(SUBSCRIBERS_MAX),
-        };
+
         let (mut subscribers, newest) = self.hub.feed.list();
         let total = subscribers.len() as u32;
-        subscribers.sort_by(|a, b| (&a.name, &a.subscriber_id).cmp(&(&b.name, &b.subscriber_id)));
-        subscribers.truncate(limit);
+        keep_first_by_name(&mut subscribers, request.limit);
         Ok(Response::new(ListSubscribersResponse {
             subscribers,
             total,
@@ -200,7 +194,7 @@ impl Distribution for RelayServer {
         }))
     }
 
-    async fn tell(&self, _: Request<TellRequest>) -> Result<Response<TellResponse>, Status> {
+    async fn tell(&self, _: Request<TellRequest>) -> Reply<TellResponse> {
         let why = "a relay only forwards messages from its subscribers' streams; send this call to a node";
         Err(Failure::no(Reason::Unimplemented, why).into())
     }

@@ -54,8 +54,15 @@ pub struct Change {
 /// A consent event, with the position of its record.
 pub type Consent = (LogPosition, ConsentEvent);
 
-/// An open update: its id, the record that opened it, and its contents unless the caller already has them.
-pub type OpenEntry = (RequestId, LogPosition, Option<OpenUpdate>);
+/// An update that waits for consent.
+#[derive(Clone, PartialEq, Debug)]
+pub struct OpenEntry {
+    pub update: RequestId,
+    /// The record that opened the update.
+    pub opened: LogPosition,
+    /// `None` if the caller already has the contents.
+    pub contents: Option<OpenUpdate>,
+}
 
 /// The changes after a log position.
 #[derive(Clone, PartialEq, Debug)]
@@ -170,11 +177,15 @@ pub(super) fn open_updates(
     let state = Committed::new(view)?;
     let updates = state.read_open(|update, object| {
         let opened = object.last.pair;
-        if known.contains(&opened) {
-            return Ok((update, opened, None));
-        }
-        let (_, contents) = OpenUpdate::of_object(&open_key(update), &object)?;
-        Ok((update, opened, Some(contents)))
+        let contents = match known.contains(&opened) {
+            true => None,
+            false => Some(OpenUpdate::of_object(&open_key(update), &object)?.1),
+        };
+        Ok(OpenEntry {
+            update,
+            opened,
+            contents,
+        })
     });
     Ok(OpenUpdates {
         upto: state.at,

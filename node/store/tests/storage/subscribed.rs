@@ -9,7 +9,7 @@ use understudy_protocol::consent::{Consent, OpenUpdate, Subscriber, open_key, su
 use understudy_protocol::object::{LastWrite, Object};
 use understudy_protocol::store::StoreChange;
 use understudy_protocol::time::Duration;
-use understudy_store::storage::{CatchUp, HeldState};
+use understudy_store::storage::{CatchUp, HeldState, OpenEntry};
 
 const OBJECTS: u64 = 20;
 
@@ -166,10 +166,12 @@ fn open_updates_and_subscribers_are_read_once() {
     disk.write(batch(SHARD, OBJECTS + 2, changes));
 
     let read = disk.database.open_updates(SHARD, &[last(3).pair]).unwrap();
-    let expected = [
-        (request(3), last(3).pair, None),
-        (request(4), last(4).pair, Some(open("b"))),
-    ];
+    let expected = [(3, None), (4, Some(open("b")))];
+    let expected = expected.map(|(number, contents)| OpenEntry {
+        update: request(number),
+        opened: last(number).pair,
+        contents,
+    });
     assert_eq!(read.updates, expected);
     let ids = [SubscriberId(4), SubscriberId(5)];
     let read = disk.database.subscribers(SHARD, &ids).unwrap();

@@ -3,20 +3,17 @@
 
 use super::follow::Feeds;
 use crate::data_node::node::{Node, OTHER_NODES_TIMEOUT, forwarded};
+use crate::distribution::keep_first_by_name;
 use bytes::Bytes;
 use std::collections::HashMap;
 use tonic::Request;
 use understudy_proto::failure::Failure;
-use understudy_proto::limits::SUBSCRIBERS_MAX;
 use understudy_proto::v1::list_subscribers_response::Subscriber;
 use understudy_proto::v1::{ListSubscribersRequest, ListSubscribersResponse};
 use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::shard::subscriber_call::KnownSubscriber;
 use understudy_runtime::access::Principal;
 use understudy_wire as wire;
-
-/// The default limit on the number of listed subscribers.
-const LISTED_DEFAULT: usize = 1_000;
 
 /// Merges the lists of this node and of `others`, the other nodes that have a replica and are up.
 pub(super) async fn at_all_nodes(
@@ -27,10 +24,6 @@ pub(super) async fn at_all_nodes(
     others: Vec<NodeId>,
     query: ListSubscribersRequest,
 ) -> ListSubscribersResponse {
-    let limit = match query.limit as usize {
-        0 => LISTED_DEFAULT,
-        limit => limit.min(SUBSCRIBERS_MAX),
-    };
     let mut all = at_this_node(node, feeds, shard).await;
     let calls = others.into_iter().map(|other| {
         let request = caller.forwarded(ListSubscribersRequest {
@@ -54,8 +47,7 @@ pub(super) async fn at_all_nodes(
     }
     let mut subscribers = merge(all.subscribers);
     all.total = subscribers.len() as u32;
-    subscribers.sort_by(|a, b| (&a.name, &a.subscriber_id).cmp(&(&b.name, &b.subscriber_id)));
-    subscribers.truncate(limit);
+    keep_first_by_name(&mut subscribers, query.limit);
     ListSubscribersResponse { subscribers, ..all }
 }
 

@@ -37,6 +37,7 @@ use understudy_proto::{NodeId, ShardId, SubscriberId};
 use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::tables::{Namespace, NodeState};
 use understudy_runtime::access::{Principal, principal_of};
+use understudy_runtime::listening::Reply;
 use understudy_wire::deadline::call_timeout;
 
 /// The service on a node's public port.
@@ -77,7 +78,7 @@ impl DistributionServer {
         let membership = self.feeds.enter(node, shard, &namespace, subscriber)?;
         let subscriber = SubscriberStream {
             source: Arc::new(ServedReplica {
-                copy: replica,
+                stored: replica,
                 feed: membership.feed.clone(),
             }),
             membership,
@@ -133,7 +134,7 @@ impl Distribution for DistributionServer {
     async fn subscribe(
         &self,
         request: Request<Streaming<SubscribeRequest>>,
-    ) -> Result<Response<SubscribeOut>, Status> {
+    ) -> Reply<SubscribeOut> {
         let (caller, begin, incoming) = begin::receive(request).await?;
         let namespace = self.node.resolve_namespace(&begin.namespace).await?;
         let shard = shard_of(&namespace)?;
@@ -187,7 +188,7 @@ impl Distribution for DistributionServer {
     async fn list_subscribers(
         &self,
         request: Request<ListSubscribersRequest>,
-    ) -> Result<Response<ListSubscribersResponse>, Status> {
+    ) -> Reply<ListSubscribersResponse> {
         let caller = principal_of(&request)?;
         let request = request.into_inner();
         caller.check(&request)?;
@@ -205,7 +206,7 @@ impl Distribution for DistributionServer {
         Ok(Response::new(listed.await))
     }
 
-    async fn tell(&self, request: Request<TellRequest>) -> Result<Response<TellResponse>, Status> {
+    async fn tell(&self, request: Request<TellRequest>) -> Reply<TellResponse> {
         let (caller, limit) = (principal_of(&request)?, call_timeout(&request));
         let request = request.into_inner();
         caller.check(&request)?;

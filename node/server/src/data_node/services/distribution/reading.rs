@@ -5,7 +5,7 @@
 
 use crate::data_node::node::{Node, store_failure};
 use crate::distribution::{
-    Advance, Change, Decided, Feed, Offer, PART_BYTES, Piece, Source, SubscriberState,
+    Advance, CatchUpItem, Change, Decided, Feed, Offer, PART_BYTES, Source, SubscriberState,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -34,37 +34,32 @@ pub(super) struct StoredReplica {
 
 /// The replica as a `Source` for subscriber streams. `feed` knows how stale the replica is.
 pub(super) struct ServedReplica {
-    pub copy: StoredReplica,
+    pub stored: StoredReplica,
     pub feed: Arc<Feed>,
 }
 
 impl Source for ServedReplica {
-    fn lacking(
+    fn catch_up(
         &self,
         scope: &Scope,
-        held: Option<&SubscriberState>,
-    ) -> mpsc::Receiver<Result<Piece, Failure>> {
-        if held.is_none() && !self.feed.is_fresh() {
+        subscriber: Option<&SubscriberState>,
+    ) -> mpsc::Receiver<Result<CatchUpItem, Failure>> {
+        if subscriber.is_none() && !self.feed.is_fresh() {
             // A new subscriber would mistake a stale, empty replica for an empty namespace.
-            let (piece, pieces) = mpsc::channel(1);
-            let _ = piece.try_send(Ok(Piece::Behind));
-            return pieces;
+            let (sender, items) = mpsc::channel(1);
+            let _ = sender.try_send(Ok(CatchUpItem::Behind));
+            return items;
         }
-        let (shard, scope) = (self.copy.shard, scope.clone());
-        let held = held.map(|known| HeldState {
-            at: known.at,
-            scope: known.scope.clone(),
+        let (StoredReplica { node, shard }, scope) = (self.stored.clone(), scope.clone());
+        let since = subscriber.map(|state| HeldState {
+            at: state.at,
+            scope: state.scope.clone(),
         });
-        self.copy
-            .node
-            .stream_store(Some(shard), move |database, emit| {
-                let mut state = Update::default();
-                let mut next = |piece| match to_piece(&mut state, piece) {
-                    Some(piece) => emit(piece),
-                    None => true,
-                };
-                database.catch_up(shard, &scope, held.as_ref(), PART_BYTES, &mut next)
-            })
+        node.stream_store(Some(shard), move |database, emit| {
+            let mut header = Update::default();
+            let mut send = |read| to_item(&mut header, read).is_none_or(&mut *emit);
+            database.catch_up(shard, &scope, since.as_ref(), PART_BYTES, &mut send)
+        })
     }
 
     fn file(
@@ -72,7 +67,7 @@ impl Source for ServedReplica {
         key: &Bytes,
         hash: FileHash,
     ) -> BoxFuture<'static, Result<Option<LargeFile>, Failure>> {
-        let (replica, key) = (self.copy.clone(), key.clone());
+        let (replica, key) = (self.stored.clone(), key.clone());
         let shard = replica.shard;
         Box::pin(async move {
             replica
@@ -86,7 +81,7 @@ impl Source for ServedReplica {
         hash: FileHash,
         number: u32,
     ) -> BoxFuture<'static, Result<Option<Bytes>, Failure>> {
-        let replica = self.copy.clone();
+        let replica = self.stored.clone();
         let shard = replica.shard;
         Box::pin(async move {
             replica
@@ -96,17 +91,17 @@ impl Source for ServedReplica {
     }
 }
 
-/// Converts a piece of a catch-up to its message. `state` holds the fields that all parts of the update share.
-fn to_piece(state: &mut Update, piece: CatchUp) -> Option<Piece> {
-    let mut part = state.clone();
-    match piece {
-        CatchUp::Behind => return Some(Piece::Behind),
+/// Converts the store's next result to an item. The first result only fills `header`, the fields that all parts share.
+fn to_item(header: &mut Update, read: CatchUp) -> Option<CatchUpItem> {
+    let mut part = header.clone();
+    match read {
+        CatchUp::Behind => return Some(CatchUpItem::Behind),
         CatchUp::Begins {
             through,
             is_full: whole,
             cut_off,
         } => {
-            *state = Update {
+            *header = Update {
                 through: Some(wire::log_position(through)),
                 whole,
                 cut_off,
@@ -121,12 +116,12 @@ fn to_piece(state: &mut Update, piece: CatchUp) -> Option<Piece> {
         }
         CatchUp::Deleted(keys) => part.deleted = keys,
         CatchUp::Unchanged(keys) => part.unchanged = keys,
-        CatchUp::End(waiting) => {
+        CatchUp::End(open_updates) => {
             part.more = false;
-            return Some(Piece::Last(part, waiting));
+            return Some(CatchUpItem::Last(part, open_updates));
         }
     }
-    Some(Piece::Part(part))
+    Some(CatchUpItem::Part(part))
 }
 
 impl StoredReplica {
@@ -138,15 +133,15 @@ impl StoredReplica {
         read.map_err(|error| store_failure(&error))
     }
 
-    /// Returns the feed's first step, which holds only the open updates. Offers in `known` that are no longer open are
+    /// Returns the feed's first step, which holds only the open updates. The `offered` updates that are no longer open are
     /// reported as not applied, because their outcome is not read from the log.
-    pub async fn begin(&self, known: &[Arc<Offer>]) -> Result<Advance, Failure> {
+    pub async fn begin(&self, offered: &[Arc<Offer>]) -> Result<Advance, Failure> {
         let shard = self.shard;
-        let positions: Vec<LogPosition> = known.iter().map(|offer| offer.opened).collect();
+        let positions: Vec<LogPosition> = offered.iter().map(|offer| offer.opened).collect();
         let read = self.read(move |database| database.open_updates(shard, &positions));
         let read = read.await?;
-        let is_open = |offer: &Offer| read.updates.iter().any(|open| open.1 == offer.opened);
-        let decided = known.iter().filter(|offer| !is_open(offer));
+        let is_open = |offer: &Offer| read.updates.iter().any(|open| open.opened == offer.opened);
+        let decided = offered.iter().filter(|offer| !is_open(offer));
         let decided = decided.map(|offer| Decided {
             update: offer.update,
             opened: offer.opened,
@@ -155,7 +150,7 @@ impl StoredReplica {
         });
         let decided = decided.collect();
         let opened = read.updates.into_iter();
-        let opened = opened.filter_map(|(update, at, open)| Some(to_offer((update, at), open?)));
+        let opened = opened.filter_map(|it| Some(to_offer((it.update, it.opened), it.contents?)));
         Ok(Advance {
             from: read.upto,
             to: read.upto,
@@ -170,13 +165,13 @@ impl StoredReplica {
     pub async fn advance(
         &self,
         from: LogPosition,
-        known: &[Arc<Offer>],
+        offered: &[Arc<Offer>],
     ) -> Result<Advance, Failure> {
         let (shard, bytes_max) = (self.shard, SHARED_UPDATE_BYTES_MAX);
         let read = self.read(move |database| database.changed_after(shard, from, bytes_max));
         let read = read.await?;
         let Some((changes, consent)) = read.changes else {
-            let open = self.begin(known).await?;
+            let open = self.begin(offered).await?;
             return Ok(Advance {
                 from,
                 changes: None,
@@ -221,8 +216,8 @@ impl StoredReplica {
     ) -> Result<HashMap<SubscriberId, Scope>, Failure> {
         let shard = self.shard;
         let read = self.read(move |database| database.subscribers(shard, &ids));
-        let known = read.await?.into_iter();
-        Ok(known.map(|(id, known)| (id, known.scope)).collect())
+        let recorded = read.await?.into_iter();
+        Ok(recorded.map(|(id, it)| (id, it.scope)).collect())
     }
 }
 
