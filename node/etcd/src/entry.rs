@@ -30,17 +30,29 @@ pub struct Entry {
 impl Entry {
     /// Builds an entry from the plain value and the component `m`, if any. Returns `None` if `m` is malformed.
     pub fn from_parts(value: Bytes, metadata: Option<&Bytes>, modified: i64) -> Option<Entry> {
-        let (created, version, lease) = match metadata {
-            Some(metadata) => read_metadata(metadata).ok()?,
-            None => (0, 1, 0),
-        };
-        Some(Entry {
+        let mut entry = Entry {
             value,
-            created: if version == 1 { modified } else { created },
+            created: modified,
             modified,
-            version,
-            lease,
-        })
+            version: 1,
+            lease: 0,
+        };
+        if let Some(metadata) = metadata {
+            entry.read_metadata(metadata).ok()?;
+        }
+        Some(entry)
+    }
+
+    /// Reads the fields that [`Entry::write`] stores in the component `m`.
+    fn read_metadata(&mut self, metadata: &Bytes) -> Result<(), Malformed> {
+        let mut reader = Reader::new(metadata.clone());
+        let created = reader.varint()? as i64;
+        self.version = reader.varint()? as i64;
+        self.lease = reader.varint()? as i64;
+        if self.version != 1 {
+            self.created = created;
+        }
+        reader.finish()
     }
 
     /// Reads the entry from an object.
@@ -133,12 +145,4 @@ pub fn decode_message<M: prost::Message + Default>(
         );
         Failure::no(Reason::NotAllowed, why)
     })
-}
-
-fn read_metadata(metadata: &Bytes) -> Result<(i64, i64, i64), Malformed> {
-    let mut reader = Reader::new(metadata.clone());
-    let mut next = || reader.varint().map(|number| number as i64);
-    let metadata = (next()?, next()?, next()?);
-    reader.finish()?;
-    Ok(metadata)
 }

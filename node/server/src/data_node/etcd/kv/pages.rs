@@ -20,8 +20,8 @@ use understudy_runtime::memory::pool::{Borrower, Use};
 const SMALL_BYTES: usize = 256 * 1024;
 
 /// The keys of a response.
-pub struct Page {
-    pub entries: Vec<(Bytes, Entry)>,
+pub struct Page<T = (Bytes, Entry)> {
+    pub entries: Vec<T>,
     more: bool,
     count: usize,
 }
@@ -167,7 +167,8 @@ impl KvService {
         committed: LogPosition,
     ) -> Result<Page, Status> {
         let mut pieces = Pieces::of(keys, view.revision, committed);
-        let (hits, more, count) = self.select_page(&mut pieces, keys, req, view).await?;
+        let selected = self.select_page(&mut pieces, keys, req, view).await?;
+        let hits = selected.entries;
         let bytes = hits.iter().map(|hit| size_in_response(hit, req)).sum();
         self.index.check_response_size(bytes)?;
         let _reserved = match bytes > SMALL_BYTES {
@@ -181,19 +182,19 @@ impl KvService {
         };
         Ok(Page {
             entries,
-            more,
-            count,
+            more: selected.more,
+            count: selected.count,
         })
     }
 
-    /// Returns the keys of the response, its `more`, and its `count`.
+    /// Selects the keys of the response, without reading their values.
     async fn select_page(
         &self,
         pieces: &mut Pieces,
         keys: &Keys,
         req: &RangeRequest,
         view: &View,
-    ) -> Result<(Vec<Hit>, bool, usize), Status> {
+    ) -> Result<Page<Hit>, Status> {
         // Only a client that pages in key order can continue after a short page. It cannot read the state in the middle of
         // a transaction again.
         let is_paged =
@@ -240,7 +241,11 @@ impl KvService {
                 count.saturating_sub(hits.len()),
             );
         }
-        Ok((hits, more, count))
+        Ok(Page {
+            entries: hits,
+            more,
+            count,
+        })
     }
 
     /// Returns all objects of the range. The scan is not atomic, and ignores tombstones.
