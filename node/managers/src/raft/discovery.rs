@@ -29,6 +29,7 @@ use understudy_proto::v1::{
 };
 use understudy_runtime::connector::Connector;
 use understudy_runtime::identity::Channel;
+use understudy_runtime::listening::Reply;
 
 /// Covers a name lookup and a TLS handshake on a slow link.
 const GREET_TIMEOUT: Duration = Duration::from_secs(3);
@@ -199,25 +200,19 @@ fn no_id<T>() -> Result<T, Status> {
 
 #[tonic::async_trait]
 impl RaftService for WithoutId {
-    async fn call(&self, _: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
+    async fn call(&self, _: Request<RaftRequest>) -> Reply<RaftResponse> {
         no_id()
     }
 
-    async fn install_snapshot(
-        &self,
-        _: Request<Streaming<SnapshotChunk>>,
-    ) -> Result<Response<RaftResponse>, Status> {
+    async fn install_snapshot(&self, _: Request<Streaming<SnapshotChunk>>) -> Reply<RaftResponse> {
         no_id()
     }
 
-    async fn forward(
-        &self,
-        _: Request<ForwardRequest>,
-    ) -> Result<Response<ForwardResponse>, Status> {
+    async fn forward(&self, _: Request<ForwardRequest>) -> Reply<ForwardResponse> {
         no_id()
     }
 
-    async fn greet(&self, _: Request<GreetRequest>) -> Result<Response<GreetResponse>, Status> {
+    async fn greet(&self, _: Request<GreetRequest>) -> Reply<GreetResponse> {
         Ok(Response::new(GreetResponse::default()))
     }
 }

@@ -28,6 +28,7 @@ use understudy_proto::v1::{
     SnapshotChunk, forward_request,
 };
 use understudy_protocol::tables::Envelope;
+use understudy_runtime::listening::Reply;
 
 /// The maximum size of a received snapshot.
 const SNAPSHOT_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
@@ -46,7 +47,7 @@ impl RaftServer {
 
 #[tonic::async_trait]
 impl RaftService for RaftServer {
-    async fn call(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
+    async fn call(&self, request: Request<RaftRequest>) -> Reply<RaftResponse> {
         let request = request.into_inner();
         let dirs = DirIds {
             from: &request.from_folder,
@@ -62,7 +63,7 @@ impl RaftService for RaftServer {
     async fn install_snapshot(
         &self,
         request: Request<Streaming<SnapshotChunk>>,
-    ) -> Result<Response<RaftResponse>, Status> {
+    ) -> Reply<RaftResponse> {
         let mut chunks = request.into_inner();
         let first = chunks
             .message()
@@ -93,10 +94,7 @@ impl RaftService for RaftServer {
         }))
     }
 
-    async fn forward(
-        &self,
-        request: Request<ForwardRequest>,
-    ) -> Result<Response<ForwardResponse>, Status> {
+    async fn forward(&self, request: Request<ForwardRequest>) -> Reply<ForwardResponse> {
         let request = request.into_inner();
         if request.kind() == forward_request::Kind::Join {
             let payload = encode(&on_join(&self.group, request).await?)?;
@@ -114,10 +112,7 @@ impl RaftService for RaftServer {
         Ok(Response::new(ForwardResponse { payload }))
     }
 
-    async fn greet(
-        &self,
-        request: Request<GreetRequest>,
-    ) -> Result<Response<GreetResponse>, Status> {
+    async fn greet(&self, request: Request<GreetRequest>) -> Reply<GreetResponse> {
         let request = request.into_inner();
         let outdated = &self.group.outdated;
         let check =

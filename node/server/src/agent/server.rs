@@ -4,7 +4,7 @@ use super::supervisor::{Action, Supervisor};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::NAME_BYTES_MAX;
 use understudy_proto::v1::agent_server::Agent;
@@ -12,6 +12,7 @@ use understudy_proto::v1::{
     ListProcessesRequest, ListProcessesResponse, ProcessRequest, ProcessResponse,
 };
 use understudy_runtime::access::principal_of;
+use understudy_runtime::listening::Reply;
 
 const GRACE_MS_MAX: u64 = 600_000;
 const LAUNCH_BYTES: usize = 32;
@@ -69,7 +70,7 @@ impl AgentServer {
         request: Request<ProcessRequest>,
         verb: &str,
         action: impl FnOnce(&ProcessRequest) -> Action,
-    ) -> Result<Response<ProcessResponse>, Status> {
+    ) -> Reply<ProcessResponse> {
         let caller = principal_of(&request)?;
         let request = request.into_inner();
         caller.begin_command(|| match request.name.as_str() {
@@ -93,30 +94,21 @@ fn grace(request: &ProcessRequest) -> Option<Duration> {
 
 #[tonic::async_trait]
 impl Agent for AgentServer {
-    async fn list(
-        &self,
-        _: Request<ListProcessesRequest>,
-    ) -> Result<Response<ListProcessesResponse>, Status> {
+    async fn list(&self, _: Request<ListProcessesRequest>) -> Reply<ListProcessesResponse> {
         let processes = self.supervisors.values().map(Supervisor::status);
         Ok(Response::new(ListProcessesResponse {
             processes: processes.collect(),
         }))
     }
 
-    async fn start(
-        &self,
-        request: Request<ProcessRequest>,
-    ) -> Result<Response<ProcessResponse>, Status> {
+    async fn start(&self, request: Request<ProcessRequest>) -> Reply<ProcessResponse> {
         self.execute(request, "start", |request| Action::Start {
             launch: launch(request),
         })
         .await
     }
 
-    async fn stop(
-        &self,
-        request: Request<ProcessRequest>,
-    ) -> Result<Response<ProcessResponse>, Status> {
+    async fn stop(&self, request: Request<ProcessRequest>) -> Reply<ProcessResponse> {
         self.execute(request, "stop", |request| Action::Stop {
             launch: launch(request),
             grace: grace(request),
@@ -125,10 +117,7 @@ impl Agent for AgentServer {
         .await
     }
 
-    async fn restart(
-        &self,
-        request: Request<ProcessRequest>,
-    ) -> Result<Response<ProcessResponse>, Status> {
+    async fn restart(&self, request: Request<ProcessRequest>) -> Reply<ProcessResponse> {
         self.execute(request, "restart", |request| Action::Restart {
             launch: launch(request),
             grace: grace(request),

@@ -26,6 +26,7 @@ use understudy_protocol::features::Feature;
 use understudy_protocol::tables::{
     Command, CommandResponse, Envelope, LaunchId, Registration, TableChange, Tables,
 };
+use understudy_runtime::listening::Reply;
 use understudy_runtime::tls::{Caller, Certificate, Role};
 use understudy_wire::manager_calls::{
     ExitReportState, FollowItem, FollowRequest, NodeRequest, NodeResponse, RegisterRequest,
@@ -89,7 +90,7 @@ impl HeartbeatServer {
         &self,
         known_version: Option<ManagersVersion>,
         response: &T,
-    ) -> Result<Response<ControlResponse>, Status> {
+    ) -> Reply<ControlResponse> {
         Ok(Response::new(ControlResponse {
             payload: message::encode(response).into(),
             managers: known_version.and_then(|known| self.group.list_newer_than(known)),
@@ -228,10 +229,7 @@ impl HeartbeatServer {
 
 #[tonic::async_trait]
 impl Heartbeat for HeartbeatServer {
-    async fn register(
-        &self,
-        request: Request<ControlRequest>,
-    ) -> Result<Response<ControlResponse>, Status> {
+    async fn register(&self, request: Request<ControlRequest>) -> Reply<ControlResponse> {
         let caller = request.extensions().get::<Caller>().cloned();
         let request = request.into_inner();
         if !request.cluster_id.is_empty() {
@@ -269,10 +267,7 @@ impl Heartbeat for HeartbeatServer {
         self.encode(request.managers, &registered)
     }
 
-    async fn beat(
-        &self,
-        request: Request<ControlRequest>,
-    ) -> Result<Response<ControlResponse>, Status> {
+    async fn beat(&self, request: Request<ControlRequest>) -> Reply<ControlResponse> {
         let request = request.into_inner();
         self.check_cluster_id(&request)?;
         let beat: HeartbeatRequest = decode(&request)?;
@@ -291,10 +286,7 @@ impl Heartbeat for HeartbeatServer {
         Ok(response)
     }
 
-    async fn request(
-        &self,
-        request: Request<ControlRequest>,
-    ) -> Result<Response<ControlResponse>, Status> {
+    async fn request(&self, request: Request<ControlRequest>) -> Reply<ControlResponse> {
         let caller = request.extensions().get::<Caller>().cloned();
         let request = request.into_inner();
         let req = decode(&request)?;
@@ -311,10 +303,7 @@ impl Heartbeat for HeartbeatServer {
         self.encode(request.managers, &response)
     }
 
-    async fn managers(
-        &self,
-        request: Request<ControlRequest>,
-    ) -> Result<Response<ControlResponse>, Status> {
+    async fn managers(&self, request: Request<ControlRequest>) -> Reply<ControlResponse> {
         let request = request.into_inner();
         // An agent belongs to a machine, and sends no cluster id.
         if !request.cluster_id.is_empty() {
@@ -334,10 +323,7 @@ impl Heartbeat for HeartbeatServer {
 
     type FollowStream = Pin<Box<dyn Stream<Item = Result<ControlResponse, Status>> + Send>>;
 
-    async fn follow(
-        &self,
-        request: Request<ControlRequest>,
-    ) -> Result<Response<Self::FollowStream>, Status> {
+    async fn follow(&self, request: Request<ControlRequest>) -> Reply<Self::FollowStream> {
         let request = request.into_inner();
         self.admit(&request, "a node").await?;
         let req: FollowRequest = decode(&request)?;

@@ -28,6 +28,7 @@ use understudy_protocol::tables::backups::BACKUP_BINDINGS;
 use understudy_protocol::tables::recovery::RECOVERY;
 use understudy_protocol::tables::{Changed, Command, Namespace, ShardRow, TableChange, Tables};
 use understudy_runtime::access::{Principal, Resource, principal_of};
+use understudy_runtime::listening::Reply;
 use understudy_wire::deadline::call_timeout;
 use understudy_wire::manager_calls::{DIR_BINDINGS, NAME_BINDINGS};
 use understudy_wire::tables::{
@@ -102,10 +103,7 @@ type Streamed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Naming for NamingServer {
-    async fn route(
-        &self,
-        request: Request<RouteRequest>,
-    ) -> Result<Response<RouteResponse>, Status> {
+    async fn route(&self, request: Request<RouteRequest>) -> Reply<RouteResponse> {
         principal_of(&request)?.check(request.get_ref())?;
         let view = self.route_view(call_timeout(&request)).await?;
         let req = request.into_inner();
@@ -120,10 +118,7 @@ impl Naming for NamingServer {
 
     type WatchRoutesStream = Streamed<RouteResponse>;
 
-    async fn watch_routes(
-        &self,
-        request: Request<RouteRequest>,
-    ) -> Result<Response<Self::WatchRoutesStream>, Status> {
+    async fn watch_routes(&self, request: Request<RouteRequest>) -> Reply<Self::WatchRoutesStream> {
         principal_of(&request)?.check_while_open(request.get_ref().clone())?;
         let view = self.route_view(call_timeout(&request)).await?;
         let (items, stream) = mpsc::channel(WATCH_MESSAGES);
@@ -136,10 +131,7 @@ impl Naming for NamingServer {
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
-    async fn lookup(
-        &self,
-        request: Request<LookupRequest>,
-    ) -> Result<Response<LookupResponse>, Status> {
+    async fn lookup(&self, request: Request<LookupRequest>) -> Reply<LookupResponse> {
         principal_of(&request)?.check(request.get_ref())?;
         let timeout = call_timeout(&request);
         let req = request.into_inner();
@@ -160,12 +152,11 @@ impl Naming for NamingServer {
         }))
     }
 
-    async fn bind(&self, request: Request<BindRequest>) -> Result<Response<BindResponse>, Status> {
-        let caller = principal_of(&request)?;
-        caller.check(request.get_ref())?;
+    async fn bind(&self, request: Request<BindRequest>) -> Reply<BindResponse> {
+        let id = request.get_ref().request_id.as_ref();
+        self.access.authorize(&request, id)?;
         let timeout = call_timeout(&request);
         let req = request.into_inner();
-        self.access.check_owner(&caller, req.request_id.as_ref())?;
         let binding = req
             .binding
             .ok_or_else(|| Failure::field("binding", "binding is missing"))?;
@@ -190,15 +181,11 @@ impl Naming for NamingServer {
         Ok(Response::new(BindResponse { revision }))
     }
 
-    async fn unbind(
-        &self,
-        request: Request<UnbindRequest>,
-    ) -> Result<Response<UnbindResponse>, Status> {
-        let caller = principal_of(&request)?;
-        caller.check(request.get_ref())?;
+    async fn unbind(&self, request: Request<UnbindRequest>) -> Reply<UnbindResponse> {
+        let id = request.get_ref().request_id.as_ref();
+        self.access.authorize(&request, id)?;
         let timeout = call_timeout(&request);
         let req = request.into_inner();
-        self.access.check_owner(&caller, req.request_id.as_ref())?;
         check_not_reserved("name", &req.name)?;
         let command = Command::Unbind {
             name: req.name,
@@ -211,7 +198,7 @@ impl Naming for NamingServer {
     async fn list_bindings(
         &self,
         request: Request<ListBindingsRequest>,
-    ) -> Result<Response<ListBindingsResponse>, Status> {
+    ) -> Reply<ListBindingsResponse> {
         let caller = principal_of(&request)?;
         caller.check(request.get_ref())?;
         let include_prefix = may_read(&caller, &request.get_ref().prefix)?;
@@ -224,14 +211,11 @@ impl Naming for NamingServer {
 
     type WatchStream = Streamed<NamingWatchResponse>;
 
-    async fn watch(
-        &self,
-        request: Request<NamingWatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<NamingWatchRequest>) -> Reply<Self::WatchStream> {
         let caller = principal_of(&request)?;
         caller.check_while_open(request.get_ref().clone())?;
         let include_prefix = may_read(&caller, &request.get_ref().prefix)?;
-        let view = self.access.view(false, call_timeout(&request)).await?;
+        let view = self.access.group.read(call_timeout(&request)).await?;
         let (items, stream) = mpsc::channel(WATCH_MESSAGES);
         let watch = Watch::new(request.into_inner(), include_prefix, &view);
         tokio::spawn(watch.run(view, items));

@@ -8,7 +8,7 @@ use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{ClientId, RequestId, Sequence, v1};
 use understudy_protocol::features::Feature;
 use understudy_protocol::tables::{Command, CommandResponse, Envelope, Refusal, Tables};
-use understudy_runtime::access::{Principal, principal_of};
+use understudy_runtime::access::{NeedsRights, Principal, principal_of};
 use understudy_runtime::clock;
 use understudy_wire::to_request_id;
 
@@ -47,6 +47,17 @@ impl TablesAccess {
     ) -> Result<(), Failure> {
         let caller = principal_of(request)?;
         caller.begin_command(command);
+        self.check_owner(&caller, id)
+    }
+
+    /// Checks the rights that the message needs, and that the caller may use the request id's session.
+    pub(super) fn authorize(
+        &self,
+        request: &Request<impl NeedsRights>,
+        id: Option<&v1::RequestId>,
+    ) -> Result<(), Failure> {
+        let caller = principal_of(request)?;
+        caller.check(request.get_ref())?;
         self.check_owner(&caller, id)
     }
 

@@ -24,6 +24,7 @@ use understudy_protocol::shard::ReadLevel;
 use understudy_protocol::tables::Namespace;
 use understudy_protocol::transaction::TRANSACTION_PREFIX;
 use understudy_runtime::access::{Principal, principal_of};
+use understudy_runtime::listening::Reply;
 use understudy_store::storage::ObjectRange;
 use understudy_wire::saved::{log_end, shard_part};
 
@@ -52,10 +53,7 @@ impl Backup for BackupServer {
     type ReadShardStream = Parts;
     type ReadOrphansStream = Parts;
 
-    async fn read_shard(
-        &self,
-        request: Request<ReadShardRequest>,
-    ) -> Result<Response<Parts>, Status> {
+    async fn read_shard(&self, request: Request<ReadShardRequest>) -> Reply<Parts> {
         let (caller, req) = (principal_of(&request)?, request.into_inner());
         if let Some(clocks) = req.clocks {
             let part = ShardPart {
@@ -79,10 +77,7 @@ impl Backup for BackupServer {
         Ok(parts(&caller, receiver))
     }
 
-    async fn read_orphans(
-        &self,
-        request: Request<ReadOrphansRequest>,
-    ) -> Result<Response<Parts>, Status> {
+    async fn read_orphans(&self, request: Request<ReadOrphansRequest>) -> Reply<Parts> {
         let caller = principal_of(&request)?;
         let permit = acquire_permit(&self.node)?;
         let receiver = self.node.stream_store(None, move |database, emit| {
@@ -95,7 +90,7 @@ impl Backup for BackupServer {
     async fn prepare_restore(
         &self,
         request: Request<PrepareRestoreRequest>,
-    ) -> Result<Response<RestoreResponse>, Status> {
+    ) -> Reply<RestoreResponse> {
         let req = request.into_inner().restore;
         Ok(Response::new(restore::prepare(&self.node, req).await?))
     }
@@ -103,7 +98,7 @@ impl Backup for BackupServer {
     async fn restore_shard(
         &self,
         request: Request<Streaming<RestoreShardRequest>>,
-    ) -> Result<Response<RestoreResponse>, Status> {
+    ) -> Reply<RestoreResponse> {
         let mut parts = request.into_inner();
         let first = parts.message().await?.ok_or_else(restore::truncated)?;
         understudy_wire::check_unix_ms("until_ms", first.until_ms)?;

@@ -13,6 +13,7 @@ use understudy_proto::limits::KNOWN_NODES_MAX;
 use understudy_proto::v1;
 use understudy_proto::v1::naming_server::Naming;
 use understudy_runtime::access::principal_of;
+use understudy_runtime::listening::Reply;
 use understudy_wire::tables::{addresses, earlier_layouts};
 
 /// The service on a node's public port.
@@ -74,17 +75,14 @@ fn route(node: &Node, request: &v1::RouteRequest) -> Result<v1::RouteResponse, F
     Ok(response)
 }
 
-fn managers_only<T>() -> Result<Response<T>, Status> {
+fn managers_only<T>() -> Reply<T> {
     let message = "data nodes answer routes only; ask a manager";
     Err(Failure::no(Reason::Unimplemented, message).into())
 }
 
 #[tonic::async_trait]
 impl Naming for RoutesServer {
-    async fn route(
-        &self,
-        request: Request<v1::RouteRequest>,
-    ) -> Result<Response<v1::RouteResponse>, Status> {
+    async fn route(&self, request: Request<v1::RouteRequest>) -> Reply<v1::RouteResponse> {
         principal_of(&request)?.check(request.get_ref())?;
         let request = request.into_inner();
         self.node.wait_for_namespace(&request.namespace).await;
@@ -96,7 +94,7 @@ impl Naming for RoutesServer {
     async fn watch_routes(
         &self,
         request: Request<v1::RouteRequest>,
-    ) -> Result<Response<Self::WatchRoutesStream>, Status> {
+    ) -> Reply<Self::WatchRoutesStream> {
         let caller = principal_of(&request)?;
         let request = request.into_inner();
         caller.check_while_open(request.clone())?;
@@ -104,40 +102,28 @@ impl Naming for RoutesServer {
         Ok(Response::new(Box::pin(self.watches.clone().watch(request))))
     }
 
-    async fn lookup(
-        &self,
-        _: Request<v1::LookupRequest>,
-    ) -> Result<Response<v1::LookupResponse>, Status> {
+    async fn lookup(&self, _: Request<v1::LookupRequest>) -> Reply<v1::LookupResponse> {
         managers_only()
     }
 
-    async fn bind(
-        &self,
-        _: Request<v1::BindRequest>,
-    ) -> Result<Response<v1::BindResponse>, Status> {
+    async fn bind(&self, _: Request<v1::BindRequest>) -> Reply<v1::BindResponse> {
         managers_only()
     }
 
-    async fn unbind(
-        &self,
-        _: Request<v1::UnbindRequest>,
-    ) -> Result<Response<v1::UnbindResponse>, Status> {
+    async fn unbind(&self, _: Request<v1::UnbindRequest>) -> Reply<v1::UnbindResponse> {
         managers_only()
     }
 
     async fn list_bindings(
         &self,
         _: Request<v1::ListBindingsRequest>,
-    ) -> Result<Response<v1::ListBindingsResponse>, Status> {
+    ) -> Reply<v1::ListBindingsResponse> {
         managers_only()
     }
 
     type WatchStream = Out<v1::NamingWatchResponse>;
 
-    async fn watch(
-        &self,
-        _: Request<v1::NamingWatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, _: Request<v1::NamingWatchRequest>) -> Reply<Self::WatchStream> {
         managers_only()
     }
 }

@@ -18,6 +18,7 @@ use understudy_protocol::control::message::{
 };
 use understudy_protocol::store::Stored;
 use understudy_runtime::clock;
+use understudy_runtime::listening::Reply;
 use understudy_wire::manager_calls::{from_seen_tables, to_seen_tables, with_seen_tables};
 
 /// The service that the managers' leader calls.
@@ -34,10 +35,7 @@ impl ReplicaServer {
 
 #[tonic::async_trait]
 impl Replica for ReplicaServer {
-    async fn seal(
-        &self,
-        request: Request<ControlRequest>,
-    ) -> Result<Response<ControlResponse>, Status> {
+    async fn seal(&self, request: Request<ControlRequest>) -> Reply<ControlResponse> {
         let request = request.into_inner();
         check_cluster(&self.node, &request.cluster_id)?;
         check_managers(&self.node, &request)?;
@@ -55,10 +53,7 @@ impl Replica for ReplicaServer {
         }))
     }
 
-    async fn hand_over(
-        &self,
-        request: Request<ControlRequest>,
-    ) -> Result<Response<ControlResponse>, Status> {
+    async fn hand_over(&self, request: Request<ControlRequest>) -> Reply<ControlResponse> {
         let request = request.into_inner();
         check_cluster(&self.node, &request.cluster_id)?;
         check_managers(&self.node, &request)?;
@@ -77,10 +72,7 @@ impl Replica for ReplicaServer {
         }))
     }
 
-    async fn describe(
-        &self,
-        request: Request<ControlRequest>,
-    ) -> Result<Response<ControlResponse>, Status> {
+    async fn describe(&self, request: Request<ControlRequest>) -> Reply<ControlResponse> {
         let request = request.into_inner();
         check_cluster(&self.node, &request.cluster_id)?;
         let payload: DescribeRequest = decode(&request)?;
@@ -91,10 +83,7 @@ impl Replica for ReplicaServer {
         }))
     }
 
-    async fn managers(
-        &self,
-        request: Request<ControlRequest>,
-    ) -> Result<Response<ControlResponse>, Status> {
+    async fn managers(&self, request: Request<ControlRequest>) -> Reply<ControlResponse> {
         let request = request.into_inner();
         check_cluster(&self.node, &request.cluster_id)?;
         let caller_version = request.managers.unwrap_or_default();
@@ -184,7 +173,7 @@ fn decode<T: serde::de::DeserializeOwned>(request: &ControlRequest) -> Result<T,
     message::decode(&request.payload).map_err(|why| Failure::field("payload", why).into())
 }
 
-fn respond(payload: Vec<u8>) -> Result<Response<ControlResponse>, Status> {
+fn respond(payload: Vec<u8>) -> Reply<ControlResponse> {
     Ok(Response::new(ControlResponse {
         payload: payload.into(),
         ..ControlResponse::default()

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 use understudy_proto::failure::Failure;
 use understudy_proto::limits::{RESTORE_SPLIT_MAX, ROUND_TRIP_NODES_MAX};
 use understudy_proto::v1::replica_client::ReplicaClient;
@@ -23,6 +23,7 @@ use understudy_proto::{NodeId, ShardId};
 use understudy_protocol::tables::{Namespace, NodeState};
 use understudy_runtime::clock;
 use understudy_runtime::identity::ServerId;
+use understudy_runtime::listening::Reply;
 use understudy_runtime::machine::Machine;
 
 /// The number of probe calls per node. The first call may have to connect, and a busy node responds late.
@@ -44,10 +45,7 @@ impl UsageServer {
 
 #[tonic::async_trait]
 impl Usage for UsageServer {
-    async fn get(
-        &self,
-        request: Request<GetUsageRequest>,
-    ) -> Result<Response<GetUsageResponse>, Status> {
+    async fn get(&self, request: Request<GetUsageRequest>) -> Reply<GetUsageResponse> {
         let (node, request) = (&self.node, request.into_inner());
         let namespace = node.resolve_namespace(&request.namespace).await?;
         let round_trips = match request.round_trips {
@@ -88,10 +86,7 @@ impl Usage for UsageServer {
         }))
     }
 
-    async fn get_sizes(
-        &self,
-        request: Request<GetSizesRequest>,
-    ) -> Result<Response<GetSizesResponse>, Status> {
+    async fn get_sizes(&self, request: Request<GetSizesRequest>) -> Reply<GetSizesResponse> {
         let (node, request) = (&self.node, request.into_inner());
         let census = &node.metrics.objects;
         if !request.cached {
@@ -118,7 +113,7 @@ impl Usage for UsageServer {
     async fn get_load_history(
         &self,
         _: Request<GetLoadHistoryRequest>,
-    ) -> Result<Response<GetLoadHistoryResponse>, Status> {
+    ) -> Reply<GetLoadHistoryResponse> {
         let samples = self.node.metrics.history.lock().clone().into();
         Ok(Response::new(GetLoadHistoryResponse { samples }))
     }

@@ -195,7 +195,7 @@ impl RestoredTables {
         admin: Result<Administrator, Failure>,
         timeout: Duration,
     ) -> Result<RestoreTablesResponse, Failure> {
-        let view = access.view(false, timeout).await?;
+        let view = access.group.read(timeout).await?;
         let required = self.tables.feature_level.max(Feature::Restores.level());
         view.with(|tables| check_feature_level(tables, required))?;
         let run = |id, step| access.commit(id, Command::Restore(Box::new(step)), timeout);

@@ -160,7 +160,7 @@ impl Grants<'_> {
         timeout: Duration,
     ) -> Result<ChangeGrantsResponse, Failure> {
         let deadline = Instant::now() + timeout;
-        let view = self.0.view(false, timeout).await?;
+        let view = self.0.group.read(timeout).await?;
         view.with(check_level)?;
         if matches!(change, AccessChange::Switch { on: true })
             && !view.with(|tables| tables.access().is_on())

@@ -27,21 +27,16 @@ impl LeaderQuery<'_> {
     /// Sends a query that may use `1 / divisor` of the remaining time. The rest is left for other queries and for
     /// delivering the response.
     async fn query(&self, request: LeaderRequest, divisor: u32) -> Option<LeaderResponse> {
+        if !self.group.leader().here && (self.stale || self.group.live_leader().is_none()) {
+            return None;
+        }
         let left = self.deadline.saturating_duration_since(Instant::now());
         let timeout = (left / divisor).min(QUERY_TIMEOUT_MAX);
         self.group.ask_leader(request, timeout).await.ok()
     }
 
-    fn should_query(&self) -> bool {
-        let has_leader = || self.group.live_leader().is_some();
-        self.group.leader().here || (!self.stale && has_leader())
-    }
-
     /// Returns the number of orphans (unreplicated writes of a former primary) that each node reports.
     pub async fn orphans(&self) -> Option<BTreeMap<NodeId, u64>> {
-        if !self.should_query() {
-            return None;
-        }
         match self.query(LeaderRequest::Orphans, 2).await {
             Some(LeaderResponse::Orphans(orphans)) => Some(orphans),
             _ => None,
@@ -50,9 +45,6 @@ impl LeaderQuery<'_> {
 
     /// Returns, for each shard of the namespace, the share of its writes that comes from each site.
     pub async fn writers(&self, namespace: &str) -> BTreeMap<ShardId, BTreeMap<String, u32>> {
-        if !self.should_query() {
-            return BTreeMap::new();
-        }
         let namespace = namespace.to_string();
         match self.query(LeaderRequest::Writers { namespace }, 2).await {
             Some(LeaderResponse::Writers(writers)) => writers,
@@ -62,9 +54,6 @@ impl LeaderQuery<'_> {
 
     /// Returns how far the replicas lag behind their primaries.
     pub async fn lags(&self) -> Option<Lags> {
-        if !self.should_query() {
-            return None;
-        }
         match self.query(LeaderRequest::Lags, 2).await {
             Some(LeaderResponse::Lags(lags)) => Some(lags),
             _ => None,
@@ -74,7 +63,6 @@ impl LeaderQuery<'_> {
     /// Adds the progress to the namespaces that are growing.
     pub async fn add_growth_progress(&self, namespaces: &mut [NamespaceInfo]) {
         if namespaces.iter().any(|it| it.growth.is_some())
-            && self.should_query()
             && let Some(LeaderResponse::Growths(mut all)) =
                 self.query(LeaderRequest::Growths, 2).await
         {
@@ -91,9 +79,6 @@ impl LeaderQuery<'_> {
 
     /// Returns the replicas to which replication makes no progress.
     pub async fn degraded(&self) -> Degraded {
-        if !self.should_query() {
-            return Degraded::default();
-        }
         match self.query(LeaderRequest::Degradations, 2).await {
             Some(LeaderResponse::Degradations(list)) => Degraded::new(list),
             _ => Degraded::default(),
@@ -117,9 +102,6 @@ impl LeaderQuery<'_> {
     /// Returns warnings about certificates that expire soon. The leader sees them all, because every member connects to
     /// it.
     pub async fn expiring_certificates(&self) -> Vec<String> {
-        if !self.should_query() {
-            return Vec::new();
-        }
         match self.query(LeaderRequest::Certificates, 2).await {
             Some(LeaderResponse::Certificates(warnings)) => warnings,
             _ => Vec::new(),
@@ -128,9 +110,6 @@ impl LeaderQuery<'_> {
 
     /// Adds whether each manager responds to the leader, and how fast.
     pub async fn add_liveness(&self, managers: &mut [ManagerInfo]) {
-        if !self.should_query() {
-            return;
-        }
         if let Some(LeaderResponse::Silent(silent)) = self.query(LeaderRequest::Silent, 4).await {
             for manager in managers.iter_mut() {
                 manager.responds = Some(!silent.contains(&manager.id));
@@ -141,9 +120,6 @@ impl LeaderQuery<'_> {
 
     /// Returns the problems that the nodes report in their heartbeats.
     pub async fn node_problems(&self) -> NodeProblems {
-        if !self.should_query() {
-            return NodeProblems::default();
-        }
         match self.query(LeaderRequest::NodeProblems, 4).await {
             Some(LeaderResponse::NodeProblems(problems)) => problems,
             _ => NodeProblems::default(),
@@ -152,9 +128,6 @@ impl LeaderQuery<'_> {
 
     /// Returns the feature levels that the members support.
     pub async fn member_levels(&self) -> Option<MemberLevels> {
-        if !self.should_query() {
-            return None;
-        }
         match self.query(LeaderRequest::MembersKnow, 4).await {
             Some(LeaderResponse::MembersKnow(levels)) => Some(levels),
             _ => None,

@@ -19,7 +19,7 @@ pub(super) async fn change(
     request: HoldLogsRequest,
     timeout: Duration,
 ) -> Result<HoldLogsResponse, Failure> {
-    let view = access.view(false, timeout).await?;
+    let view = access.group.read(timeout).await?;
     let now_ms = view.with(|tables| check(tables, &request))?;
     let name = &request.name;
     let hold = LogHold {

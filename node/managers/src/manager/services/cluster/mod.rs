@@ -33,7 +33,7 @@ use settings::Settings;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Streaming};
 use understudy_proto::NodeId;
 use understudy_proto::failure::Failure;
 use understudy_proto::v1::cluster_server::Cluster;
@@ -41,6 +41,7 @@ use understudy_proto::v1::*;
 use understudy_protocol::tables::Command;
 use understudy_protocol::tables::access::Right;
 use understudy_runtime::access::{Resource, principal_of};
+use understudy_runtime::listening::Reply;
 use understudy_wire::deadline::call_timeout;
 use understudy_wire::tables::namespace;
 use understudy_wire::to_client_id;
@@ -74,19 +75,16 @@ impl ClusterServer {
 impl Cluster for ClusterServer {
     type ReadTablesStream = backup::Parts;
 
-    async fn read_tables(
-        &self,
-        request: Request<ReadTablesRequest>,
-    ) -> Result<Response<backup::Parts>, Status> {
+    async fn read_tables(&self, request: Request<ReadTablesRequest>) -> Reply<backup::Parts> {
         let timeout = call_timeout(&request);
-        let view = self.access.view(false, timeout).await?;
+        let view = self.access.group.read(timeout).await?;
         Ok(Response::new(backup::read(view, request.into_inner())))
     }
 
     async fn restore_tables(
         &self,
         request: Request<Streaming<RestoreTablesRequest>>,
-    ) -> Result<Response<RestoreTablesResponse>, Status> {
+    ) -> Reply<RestoreTablesResponse> {
         let (admin, timeout) = (administrator(request.extensions()), call_timeout(&request));
         let caller = principal_of(&request)?;
         caller.begin_command(|| "restore namespaces from a backup".to_string());
@@ -99,7 +97,7 @@ impl Cluster for ClusterServer {
     async fn begin_namespace_restore(
         &self,
         request: Request<Streaming<BeginNamespaceRestoreRequest>>,
-    ) -> Result<Response<BeginNamespaceRestoreResponse>, Status> {
+    ) -> Reply<BeginNamespaceRestoreResponse> {
         let (admin, timeout) = (administrator(request.extensions()), call_timeout(&request));
         principal_of(&request)?.begin_command(|| "begin to restore one namespace".to_string());
         let received = namespace_restore::receive(request.into_inner()).await?;
@@ -110,7 +108,7 @@ impl Cluster for ClusterServer {
     async fn advance_namespace_restore(
         &self,
         request: Request<AdvanceNamespaceRestoreRequest>,
-    ) -> Result<Response<AdvanceNamespaceRestoreResponse>, Status> {
+    ) -> Reply<AdvanceNamespaceRestoreResponse> {
         let (id, timeout) = (request.get_ref().namespace_id, call_timeout(&request));
         principal_of(&request)?.begin_command(|| format!("continue to restore namespace {id}"));
         let revision =
@@ -121,74 +119,61 @@ impl Cluster for ClusterServer {
     async fn change_grants(
         &self,
         request: Request<ChangeGrantsRequest>,
-    ) -> Result<Response<ChangeGrantsResponse>, Status> {
+    ) -> Reply<ChangeGrantsResponse> {
         let req = request.get_ref();
         let id = req.request_id.as_ref();
         self.access
             .begin_change(&request, id, || describe_change(req))?;
-        let (admin, timeout) = (administrator(request.extensions())?, call_timeout(&request));
+        let admin = administrator(request.extensions())?;
+        let (req, timeout) = into_parts(request);
         let grants = Grants(&self.access);
-        let changed = grants.change(admin, request.into_inner(), timeout).await?;
+        let changed = grants.change(admin, req, timeout).await?;
         Ok(Response::new(changed))
     }
 
-    async fn list_grants(
-        &self,
-        request: Request<ListGrantsRequest>,
-    ) -> Result<Response<ListGrantsResponse>, Status> {
-        let timeout = call_timeout(&request);
-        let grants = Grants(&self.access);
-        Ok(Response::new(
-            grants.list(request.into_inner(), timeout).await?,
-        ))
+    async fn list_grants(&self, request: Request<ListGrantsRequest>) -> Reply<ListGrantsResponse> {
+        let (req, timeout) = into_parts(request);
+        let grants = Grants(&self.access).list(req, timeout).await?;
+        Ok(Response::new(grants))
     }
 
     async fn create_token(
         &self,
         request: Request<CreateTokenRequest>,
-    ) -> Result<Response<ChangeGrantsResponse>, Status> {
+    ) -> Reply<ChangeGrantsResponse> {
         let req = request.get_ref();
         let id = req.request_id.as_ref();
         let command = || format!("create a token for {}", req.name);
         self.access.begin_change(&request, id, command)?;
-        let (admin, timeout) = (administrator(request.extensions())?, call_timeout(&request));
+        let admin = administrator(request.extensions())?;
+        let (req, timeout) = into_parts(request);
         let grants = Grants(&self.access);
-        let created = grants
-            .create_token(admin, request.into_inner(), timeout)
-            .await?;
+        let created = grants.create_token(admin, req, timeout).await?;
         Ok(Response::new(created))
     }
 
     async fn revoke_token(
         &self,
         request: Request<RevokeTokenRequest>,
-    ) -> Result<Response<ChangeGrantsResponse>, Status> {
+    ) -> Reply<ChangeGrantsResponse> {
         let req = request.get_ref();
         let id = req.request_id.as_ref();
         let command = || format!("revoke token {}", req.id);
         self.access.begin_change(&request, id, command)?;
-        let (admin, timeout) = (administrator(request.extensions())?, call_timeout(&request));
+        let admin = administrator(request.extensions())?;
+        let (req, timeout) = into_parts(request);
         let grants = Grants(&self.access);
-        let revoked = grants
-            .revoke_token(admin, request.into_inner(), timeout)
-            .await?;
+        let revoked = grants.revoke_token(admin, req, timeout).await?;
         Ok(Response::new(revoked))
     }
 
-    async fn list_tokens(
-        &self,
-        request: Request<ListTokensRequest>,
-    ) -> Result<Response<ListTokensResponse>, Status> {
-        let timeout = call_timeout(&request);
-        let grants = Grants(&self.access);
-        let tokens = grants.list_tokens(request.into_inner(), timeout).await?;
+    async fn list_tokens(&self, request: Request<ListTokensRequest>) -> Reply<ListTokensResponse> {
+        let (req, timeout) = into_parts(request);
+        let tokens = Grants(&self.access).list_tokens(req, timeout).await?;
         Ok(Response::new(tokens))
     }
 
-    async fn status(
-        &self,
-        request: Request<StatusRequest>,
-    ) -> Result<Response<StatusResponse>, Status> {
+    async fn status(&self, request: Request<StatusRequest>) -> Reply<StatusResponse> {
         let (stale, timeout) = (request.get_ref().stale, call_timeout(&request));
         let status = Overview(&self.access).status(stale, timeout).await?;
         Ok(Response::new(status))
@@ -197,83 +182,62 @@ impl Cluster for ClusterServer {
     async fn check_safety(
         &self,
         request: Request<CheckSafetyRequest>,
-    ) -> Result<Response<CheckSafetyResponse>, Status> {
+    ) -> Reply<CheckSafetyResponse> {
         let timeout = call_timeout(&request);
         let checked = safety::check(&self.access.group, request.into_inner(), timeout).await?;
         Ok(Response::new(checked))
     }
 
-    async fn list_nodes(
-        &self,
-        request: Request<ListNodesRequest>,
-    ) -> Result<Response<ListNodesResponse>, Status> {
+    async fn list_nodes(&self, request: Request<ListNodesRequest>) -> Reply<ListNodesResponse> {
         let (stale, timeout) = (request.get_ref().stale, call_timeout(&request));
         let nodes = Overview(&self.access).nodes(stale, timeout).await?;
         Ok(Response::new(nodes))
     }
 
-    async fn list_shards(
-        &self,
-        request: Request<ListShardsRequest>,
-    ) -> Result<Response<ListShardsResponse>, Status> {
-        let timeout = call_timeout(&request);
-        let shards = Overview(&self.access)
-            .shards(request.into_inner(), timeout)
-            .await?;
+    async fn list_shards(&self, request: Request<ListShardsRequest>) -> Reply<ListShardsResponse> {
+        let (req, timeout) = into_parts(request);
+        let shards = Overview(&self.access).shards(req, timeout).await?;
         Ok(Response::new(shards))
     }
 
     async fn list_failovers(
         &self,
         request: Request<ListFailoversRequest>,
-    ) -> Result<Response<ListFailoversResponse>, Status> {
-        let view = self
-            .access
-            .view(request.get_ref().stale, call_timeout(&request))
-            .await?;
-        Ok(Response::new(self.failovers.list(&view, request.get_ref())))
+    ) -> Reply<ListFailoversResponse> {
+        let (req, timeout) = into_parts(request);
+        let view = self.access.view(req.stale, timeout).await?;
+        Ok(Response::new(self.failovers.list(&view, &req)))
     }
 
     async fn create_namespace(
         &self,
         request: Request<CreateNamespaceRequest>,
-    ) -> Result<Response<NamespaceInfo>, Status> {
-        let caller = principal_of(&request)?;
-        caller.check(request.get_ref())?;
+    ) -> Reply<NamespaceInfo> {
         let id = request.get_ref().request_id.as_ref();
-        self.access.check_owner(&caller, id)?;
-        let timeout = call_timeout(&request);
-        let created = Namespaces(&self.access)
-            .create(request.into_inner(), timeout)
-            .await?;
+        self.access.authorize(&request, id)?;
+        let (req, timeout) = into_parts(request);
+        let created = Namespaces(&self.access).create(req, timeout).await?;
         Ok(Response::new(created))
     }
 
     async fn alter_namespace(
         &self,
         request: Request<AlterNamespaceRequest>,
-    ) -> Result<Response<NamespaceInfo>, Status> {
-        let caller = principal_of(&request)?;
-        caller.check(request.get_ref())?;
+    ) -> Reply<NamespaceInfo> {
         let id = request.get_ref().request_id.as_ref();
-        self.access.check_owner(&caller, id)?;
-        let timeout = call_timeout(&request);
-        let altered = Namespaces(&self.access)
-            .alter(request.into_inner(), timeout)
-            .await?;
+        self.access.authorize(&request, id)?;
+        let (req, timeout) = into_parts(request);
+        let altered = Namespaces(&self.access).alter(req, timeout).await?;
         Ok(Response::new(altered))
     }
 
     async fn delete_namespace(
         &self,
         request: Request<DeleteNamespaceRequest>,
-    ) -> Result<Response<DeleteNamespaceResponse>, Status> {
-        let caller = principal_of(&request)?;
-        caller.check(request.get_ref())?;
+    ) -> Reply<DeleteNamespaceResponse> {
         let id = request.get_ref().request_id.as_ref();
-        self.access.check_owner(&caller, id)?;
-        let timeout = call_timeout(&request);
-        let req = request.into_inner();
+        self.access.authorize(&request, id)?;
+        let (req, timeout) = into_parts(request);
         let command = Command::DeleteNamespace { name: req.name };
         let revision = self.access.commit(req.request_id, command, timeout).await?;
         Ok(Response::new(DeleteNamespaceResponse { revision }))
@@ -282,7 +246,7 @@ impl Cluster for ClusterServer {
     async fn list_namespaces(
         &self,
         request: Request<ListNamespacesRequest>,
-    ) -> Result<Response<ListNamespacesResponse>, Status> {
+    ) -> Reply<ListNamespacesResponse> {
         principal_of(&request)?.check(request.get_ref())?;
         let (name, stale) = (&request.get_ref().name, request.get_ref().stale);
         let leader = leader::LeaderQuery {
@@ -311,7 +275,7 @@ impl Cluster for ClusterServer {
     async fn list_sessions(
         &self,
         request: Request<ListSessionsRequest>,
-    ) -> Result<Response<ListSessionsResponse>, Status> {
+    ) -> Reply<ListSessionsResponse> {
         let rights = principal_of(&request)?.rights()?;
         if let Err(refused) = rights.require(Right::Read, Resource::Cluster) {
             // The error carries the tables' clock, because any caller may create a client id, and client ids are dated
@@ -320,20 +284,16 @@ impl Cluster for ClusterServer {
             let time_ms = view.with(|tables| tables.clock_ms());
             return Err(refused.with("table_time_ms", time_ms.to_string()).into());
         }
-        let view = self
-            .access
-            .view(request.get_ref().stale, call_timeout(&request))
-            .await?;
-        let max_sessions = request.get_ref().limit;
-        Ok(Response::new(
-            view.with(|tables| sessions::list(tables, max_sessions)),
-        ))
+        let (req, timeout) = into_parts(request);
+        let view = self.access.view(req.stale, timeout).await?;
+        let sessions = view.with(|tables| sessions::list(tables, req.limit));
+        Ok(Response::new(sessions))
     }
 
     async fn close_session(
         &self,
         request: Request<CloseSessionRequest>,
-    ) -> Result<Response<CloseSessionResponse>, Status> {
+    ) -> Reply<CloseSessionResponse> {
         let timeout = call_timeout(&request);
         let client = to_client_id(&request.get_ref().client_id);
         let valid_id = client.as_ref().ok().copied();
@@ -347,20 +307,11 @@ impl Cluster for ClusterServer {
         Ok(Response::new(CloseSessionResponse { revision }))
     }
 
-    async fn add_manager(
-        &self,
-        request: Request<AddManagerRequest>,
-    ) -> Result<Response<ManagersResponse>, Status> {
-        self.access.begin_change(&request, None, || {
-            let AddManagerRequest {
-                id,
-                internal_address,
-                ..
-            } = request.get_ref();
-            format!("add manager {id} at {internal_address}")
-        })?;
-        let timeout = call_timeout(&request);
-        let req = request.into_inner();
+    async fn add_manager(&self, request: Request<AddManagerRequest>) -> Reply<ManagersResponse> {
+        let req = request.get_ref();
+        let command = || format!("add manager {} at {}", req.id, req.internal_address);
+        self.access.begin_change(&request, None, command)?;
+        let (req, timeout) = into_parts(request);
         if req.internal_address.is_empty() {
             return Err(Failure::field("internal_address", "internal_address is missing").into());
         }
@@ -379,7 +330,7 @@ impl Cluster for ClusterServer {
     async fn remove_manager(
         &self,
         request: Request<RemoveManagerRequest>,
-    ) -> Result<Response<ManagersResponse>, Status> {
+    ) -> Reply<ManagersResponse> {
         let timeout = call_timeout(&request);
         let id = request.get_ref().id;
         let command = || format!("remove manager {id}");
@@ -394,14 +345,11 @@ impl Cluster for ClusterServer {
     async fn list_managers(
         &self,
         request: Request<ListManagersRequest>,
-    ) -> Result<Response<ManagersResponse>, Status> {
-        let managers = self
-            .access
-            .group
-            .managers_now(call_timeout(&request))
-            .await?;
+    ) -> Reply<ManagersResponse> {
+        let timeout = call_timeout(&request);
+        let managers = self.access.group.managers_now(timeout).await?;
         let mut managers: Vec<ManagerInfo> = managers.into_iter().map(manager_info).collect();
-        let deadline = Instant::now() + call_timeout(&request);
+        let deadline = Instant::now() + timeout;
         Overview(&self.access)
             .leader(deadline, false)
             .add_liveness(&mut managers)
@@ -409,36 +357,29 @@ impl Cluster for ClusterServer {
         Ok(Response::new(ManagersResponse { managers }))
     }
 
-    async fn get_settings(
-        &self,
-        request: Request<GetSettingsRequest>,
-    ) -> Result<Response<SettingsResponse>, Status> {
-        let timeout = call_timeout(&request);
-        let settings = Settings(&self.access)
-            .show(request.into_inner(), timeout)
-            .await?;
+    async fn get_settings(&self, request: Request<GetSettingsRequest>) -> Reply<SettingsResponse> {
+        let (req, timeout) = into_parts(request);
+        let settings = Settings(&self.access).show(req, timeout).await?;
         Ok(Response::new(settings))
     }
 
     async fn change_settings(
         &self,
         request: Request<ChangeSettingsRequest>,
-    ) -> Result<Response<SettingsResponse>, Status> {
-        let timeout = call_timeout(&request);
+    ) -> Reply<SettingsResponse> {
         let req = request.get_ref();
         let id = req.request_id.as_ref();
         self.access
             .begin_change(&request, id, || settings::describe_change(req))?;
-        let settings = Settings(&self.access)
-            .change(request.into_inner(), timeout)
-            .await?;
+        let (req, timeout) = into_parts(request);
+        let settings = Settings(&self.access).change(req, timeout).await?;
         Ok(Response::new(settings))
     }
 
     async fn transfer_shard(
         &self,
         request: Request<TransferShardRequest>,
-    ) -> Result<Response<TransferShardResponse>, Status> {
+    ) -> Reply<TransferShardResponse> {
         // The timeout is shorter than the caller's, so that the error arrives before the caller's deadline.
         let timeout = call_timeout(&request).mul_f32(0.9).min(TRANSFER_TIMEOUT);
         let deadline = Instant::now() + timeout;
@@ -459,21 +400,18 @@ impl Cluster for ClusterServer {
     async fn declare_store_lost(
         &self,
         request: Request<DeclareStoreLostRequest>,
-    ) -> Result<Response<DeclareStoreLostResponse>, Status> {
+    ) -> Reply<DeclareStoreLostResponse> {
         lost_stores::declare(&self.access, request).await
     }
 
     async fn take_store_back(
         &self,
         request: Request<TakeStoreBackRequest>,
-    ) -> Result<Response<TakeStoreBackResponse>, Status> {
+    ) -> Reply<TakeStoreBackResponse> {
         lost_stores::take_back(&self.access, request).await
     }
 
-    async fn drain_node(
-        &self,
-        request: Request<DrainNodeRequest>,
-    ) -> Result<Response<DrainNodeResponse>, Status> {
+    async fn drain_node(&self, request: Request<DrainNodeRequest>) -> Reply<DrainNodeResponse> {
         let timeout = call_timeout(&request);
         let DrainNodeRequest { node, undo } = *request.get_ref();
         self.access.begin_change(&request, None, || match undo {
@@ -489,10 +427,7 @@ impl Cluster for ClusterServer {
         Ok(Response::new(DrainNodeResponse { revision }))
     }
 
-    async fn remove_node(
-        &self,
-        request: Request<RemoveNodeRequest>,
-    ) -> Result<Response<RemoveNodeResponse>, Status> {
+    async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Reply<RemoveNodeResponse> {
         let timeout = call_timeout(&request);
         let node = NodeId(request.get_ref().node);
         let command = || format!("remove node {node}");
@@ -506,20 +441,16 @@ impl Cluster for ClusterServer {
     async fn show_promotion(
         &self,
         request: Request<ShowPromotionRequest>,
-    ) -> Result<Response<ShowPromotionResponse>, Status> {
-        let timeout = call_timeout(&request);
-        Ok(Response::new(
-            ForcedPromotion(&self.access)
-                .show(request.into_inner(), timeout)
-                .await?,
-        ))
+    ) -> Reply<ShowPromotionResponse> {
+        let (req, timeout) = into_parts(request);
+        let shown = ForcedPromotion(&self.access).show(req, timeout).await?;
+        Ok(Response::new(shown))
     }
 
     async fn force_promotion(
         &self,
         request: Request<ForcePromotionRequest>,
-    ) -> Result<Response<ForcePromotionResponse>, Status> {
-        let timeout = call_timeout(&request);
+    ) -> Reply<ForcePromotionResponse> {
         let req = request.get_ref();
         let id = req.request_id.as_ref();
         self.access.begin_change(&request, id, || {
@@ -529,10 +460,14 @@ impl Cluster for ClusterServer {
                 req.target_node
             )
         })?;
-        Ok(Response::new(
-            ForcedPromotion(&self.access)
-                .force(request.into_inner(), timeout)
-                .await?,
-        ))
+        let (req, timeout) = into_parts(request);
+        let forced = ForcedPromotion(&self.access).force(req, timeout).await?;
+        Ok(Response::new(forced))
     }
+}
+
+/// Splits a call into its message and its timeout.
+fn into_parts<T>(request: Request<T>) -> (T, Duration) {
+    let timeout = call_timeout(&request);
+    (request.into_inner(), timeout)
 }

@@ -40,7 +40,7 @@ pub(super) async fn begin(
     admin: Result<Administrator, Failure>,
     timeout: Duration,
 ) -> Result<BeginNamespaceRestoreResponse, Failure> {
-    let view = access.view(false, timeout).await?;
+    let view = access.group.read(timeout).await?;
     let level = saved.feature_level.max(Feature::NamespaceRestores.level());
     view.with(|tables| check_feature_level(tables, level))?;
     let mut plan = view.with(|tables| to_plan(&options, &saved, tables))?;
@@ -60,7 +60,7 @@ pub(super) async fn begin(
         // The restored shards rely on the attempt's revision to include all ended sessions.
         attempt = commit(access, begin, timeout).await?;
     }
-    let view = access.view(false, timeout).await?;
+    let view = access.group.read(timeout).await?;
     view.with(|tables| {
         let pending = tables.pending_restore(&options.name);
         let pending = pending.filter(|it| it.reservation.attempt().0 == attempt);
@@ -76,7 +76,7 @@ pub(super) async fn advance(
     request: AdvanceNamespaceRestoreRequest,
     timeout: Duration,
 ) -> Result<u64, Failure> {
-    let view = access.view(false, timeout).await?;
+    let view = access.group.read(timeout).await?;
     view.with(|tables| check_feature_level(tables, Feature::NamespaceRestores.level()))?;
     let (namespace, attempt) = (NamespaceId(request.namespace_id), Revision(request.restore));
     let step = match request.step {

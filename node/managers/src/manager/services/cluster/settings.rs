@@ -51,7 +51,7 @@ impl Settings<'_> {
             return Ok(SettingsResponse { held, ..response });
         }
         if let Some(backup) = req.record_backup {
-            let view = self.0.view(false, timeout).await?;
+            let view = self.0.group.read(timeout).await?;
             let command = view.with(|tables| tables.record_backup(backup.took_ms));
             self.0.commit(None, command, timeout).await?;
             return Ok(view.with(|tables| self.response(tables)));
@@ -68,7 +68,7 @@ impl Settings<'_> {
                     "reset_clock cannot be combined with another setting",
                 ));
             }
-            let view = self.0.view(false, timeout).await?;
+            let view = self.0.group.read(timeout).await?;
             let record = view.with(Tables::record_wrong_clock);
             self.0.commit(None, record, timeout).await?;
             self.0

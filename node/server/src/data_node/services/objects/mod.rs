@@ -34,6 +34,7 @@ use understudy_proto::v1::objects_server::Objects;
 use understudy_proto::{NodeId, v1};
 use understudy_runtime::access::{Principal, is_forwarded, principal_of};
 use understudy_runtime::clock;
+use understudy_runtime::listening::Reply;
 use watch::WatchOut;
 use write::{Trace, Write};
 
@@ -182,16 +183,13 @@ fn record<T>(timer: Option<Timer<'_>>, result: Result<T, Failure>) -> Result<T, 
 }
 
 /// Like `record`, for the generated service.
-fn finish<T>(timer: Option<Timer<'_>>, result: Result<T, Failure>) -> Result<Response<T>, Status> {
+fn finish<T>(timer: Option<Timer<'_>>, result: Result<T, Failure>) -> Reply<T> {
     Ok(Response::new(record(timer, result)?))
 }
 
 #[tonic::async_trait]
 impl Objects for ObjectsServer {
-    async fn execute(
-        &self,
-        request: Request<v1::ExecuteRequest>,
-    ) -> Result<Response<v1::ExecuteResponse>, Status> {
+    async fn execute(&self, request: Request<v1::ExecuteRequest>) -> Reply<v1::ExecuteResponse> {
         let context = CallContext::of(&request)?;
         Ok(Response::new(
             self.serve_execute(context, request.into_inner()).await?,
@@ -204,14 +202,11 @@ impl Objects for ObjectsServer {
     async fn execute_stream(
         &self,
         _: Request<Streaming<v1::StreamRequest>>,
-    ) -> Result<Response<Self::ExecuteStreamStream>, Status> {
+    ) -> Reply<Self::ExecuteStreamStream> {
         Err(Failure::no(Reason::Internal, "this port has no route for streams").into())
     }
 
-    async fn read(
-        &self,
-        request: Request<v1::ReadRequest>,
-    ) -> Result<Response<v1::ReadResponse>, Status> {
+    async fn read(&self, request: Request<v1::ReadRequest>) -> Reply<v1::ReadResponse> {
         let context = CallContext::of(&request)?;
         Ok(Response::new(
             self.serve_read(&context, &mut request.into_inner()).await?,
@@ -221,7 +216,7 @@ impl Objects for ObjectsServer {
     async fn read_many(
         &self,
         request: Request<v1::ReadManyRequest>,
-    ) -> Result<Response<v1::ReadManyResponse>, Status> {
+    ) -> Reply<v1::ReadManyResponse> {
         let timer = self.timer(&request, &request.get_ref().namespace, Operation::GetMany);
         let serve = async {
             let (context, mut request) = (CallContext::of(&request)?, request.into_inner());
@@ -232,10 +227,7 @@ impl Objects for ObjectsServer {
         finish(timer, serve.await)
     }
 
-    async fn count(
-        &self,
-        request: Request<v1::CountRequest>,
-    ) -> Result<Response<v1::CountResponse>, Status> {
+    async fn count(&self, request: Request<v1::CountRequest>) -> Reply<v1::CountResponse> {
         let timer = self.timer(&request, &request.get_ref().namespace, Operation::Count);
         let serve = async {
             let (context, mut request) = (CallContext::of(&request)?, request.into_inner());
@@ -246,10 +238,7 @@ impl Objects for ObjectsServer {
         finish(timer, serve.await)
     }
 
-    async fn scan(
-        &self,
-        request: Request<v1::ScanRequest>,
-    ) -> Result<Response<v1::ScanResponse>, Status> {
+    async fn scan(&self, request: Request<v1::ScanRequest>) -> Reply<v1::ScanResponse> {
         let timer = self.timer(&request, &request.get_ref().namespace, Operation::Scan);
         let serve = async {
             let context = CallContext::of(&request)?;
@@ -262,10 +251,7 @@ impl Objects for ObjectsServer {
         finish(timer, serve.await)
     }
 
-    async fn verify(
-        &self,
-        request: Request<v1::VerifyRequest>,
-    ) -> Result<Response<v1::VerifyResponse>, Status> {
+    async fn verify(&self, request: Request<v1::VerifyRequest>) -> Reply<v1::VerifyResponse> {
         let caller = principal_of(&request)?;
         let request = request.into_inner();
         caller.check(&request)?;
@@ -277,10 +263,7 @@ impl Objects for ObjectsServer {
 
     type WatchStream = WatchOut;
 
-    async fn watch(
-        &self,
-        request: Request<v1::WatchRequest>,
-    ) -> Result<Response<WatchOut>, Status> {
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> Reply<WatchOut> {
         let timer = match shard_list::is_in(request.metadata()) {
             true => None,
             false => self.timer(&request, &request.get_ref().namespace, Operation::Watch),

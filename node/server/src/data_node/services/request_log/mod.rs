@@ -31,6 +31,7 @@ use understudy_proto::v1::request_log_server::RequestLog;
 use understudy_proto::{NodeId, ShardId};
 use understudy_proto::{Version, v1};
 use understudy_runtime::access::principal_of;
+use understudy_runtime::listening::Reply;
 use understudy_wire as wire;
 
 /// The header that counts how often a `Follow` call has been forwarded.
@@ -63,10 +64,7 @@ impl RequestLogServer {
 impl RequestLog for RequestLogServer {
     type FollowStream = FollowOut;
 
-    async fn follow(
-        &self,
-        request: Request<v1::FollowRequest>,
-    ) -> Result<Response<FollowOut>, Status> {
+    async fn follow(&self, request: Request<v1::FollowRequest>) -> Reply<FollowOut> {
         let caller = principal_of(&request)?;
         let hops = hops_of(&request).unwrap_or(0);
         let request = request.into_inner();
@@ -136,14 +134,14 @@ impl RequestLog for RequestLogServer {
     async fn get_outcome(
         &self,
         request: Request<v1::GetOutcomeRequest>,
-    ) -> Result<Response<v1::GetOutcomeResponse>, Status> {
+    ) -> Reply<v1::GetOutcomeResponse> {
         Ok(Response::new(outcome::get(&self.node, request).await?))
     }
 
     async fn list_orphans(
         &self,
         request: Request<v1::ListOrphansRequest>,
-    ) -> Result<Response<v1::ListOrphansResponse>, Status> {
+    ) -> Reply<v1::ListOrphansResponse> {
         principal_of(&request)?.check(request.get_ref())?;
         Ok(Response::new(
             orphans::list(&self.node, request.into_inner()).await?,
@@ -153,7 +151,7 @@ impl RequestLog for RequestLogServer {
     async fn list_conflicts(
         &self,
         request: Request<v1::ListConflictsRequest>,
-    ) -> Result<Response<v1::ListConflictsResponse>, Status> {
+    ) -> Reply<v1::ListConflictsResponse> {
         principal_of(&request)?.check(request.get_ref())?;
         Ok(Response::new(
             conflicts::list(&self.node, request.into_inner()).await?,
@@ -163,7 +161,7 @@ impl RequestLog for RequestLogServer {
     async fn get_conflict(
         &self,
         request: Request<v1::GetConflictRequest>,
-    ) -> Result<Response<v1::GetConflictResponse>, Status> {
+    ) -> Reply<v1::GetConflictResponse> {
         let caller = principal_of(&request)?;
         caller.check(request.get_ref())?;
         Ok(Response::new(
