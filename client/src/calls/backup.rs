@@ -1,13 +1,13 @@
 //! The calls for backup and restore. They stream shards, orphans (writes that a failover cut off) and the managers'
 //! tables in parts.
 
-use crate::calls::cluster::Cluster;
+use crate::calls::cluster::{Cluster, rpc};
 use crate::check;
 use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::object::wire_request_id;
 use crate::retry::Attempts;
-use crate::routing::any_server::{self, Call, Idempotent};
+use crate::routing::any_server::{self, Call, Idempotent, sender};
 use crate::transport::channel::Channel;
 use crate::transport::server::ConnectionUse;
 use crate::transport::status::{STREAMING, attempt_error};
@@ -80,11 +80,8 @@ impl Namespace {
             prefix,
         };
         let call = call.primary_first(shard).over(ConnectionUse::OneStream);
-        let parts = any_server::call(shared, call, move |channel| {
-            let request = request.clone();
-            async move { stub(channel).read_shard(request).await }
-        });
-        parts.await.map(Parts)
+        let send = sender!(stub, read_shard, request);
+        any_server::call(shared, call, send).await.map(Parts)
     }
 }
 
@@ -95,10 +92,8 @@ impl Cluster {
         let servers = vec![address.to_string()];
         let call = Call::new(servers, shared.deadline(None), Idempotent::Read).direct_only();
         let call = call.over(ConnectionUse::OneStream);
-        let parts = any_server::call(shared, call, |channel| async move {
-            stub(channel).read_orphans(v1::ReadOrphansRequest {}).await
-        });
-        parts.await.map(Parts)
+        let send = sender!(stub, read_orphans, v1::ReadOrphansRequest {});
+        any_server::call(shared, call, send).await.map(Parts)
     }
 
     /// Reads the record times and log positions of the shards whose primaries are at this public address, and raises the
@@ -141,10 +136,7 @@ impl Cluster {
         &self,
         request: v1::ReadTablesRequest,
     ) -> Result<Parts<v1::TablesPart>, Error> {
-        let parts = self.call(Idempotent::Read, move |mut stub| {
-            let request = request.clone();
-            async move { stub.read_tables(request).await }
-        });
+        let parts = rpc!(self, Idempotent::Read, read_tables, request);
         parts.await.map(Parts)
     }
 
@@ -153,32 +145,23 @@ impl Cluster {
         &self,
         request: v1::HoldLogsRequest,
     ) -> Result<v1::HoldLogsResponse, Error> {
-        let changed = self.change_backup_state(v1::ChangeSettingsRequest {
+        let request = v1::ChangeSettingsRequest {
             hold_logs: Some(request),
             ..v1::ChangeSettingsRequest::default()
-        });
+        };
+        let changed = rpc!(self, Idempotent::Repeatable, change_settings, request);
         Ok(changed.await?.held.unwrap_or_default())
     }
 
     /// Records that a backup is complete. `took` is the time since it began.
     pub async fn record_backup(&self, took: Duration) -> Result<(), Error> {
         let took_ms = took.as_millis() as u64;
-        let changed = self.change_backup_state(v1::ChangeSettingsRequest {
+        let request = v1::ChangeSettingsRequest {
             record_backup: Some(v1::RecordBackupRequest { took_ms }),
             ..v1::ChangeSettingsRequest::default()
-        });
+        };
+        let changed = rpc!(self, Idempotent::Repeatable, change_settings, request);
         changed.await.map(drop)
-    }
-
-    async fn change_backup_state(
-        &self,
-        request: v1::ChangeSettingsRequest,
-    ) -> Result<v1::SettingsResponse, Error> {
-        let changed = self.call(Idempotent::Repeatable, move |mut stub| {
-            let request = request.clone();
-            async move { stub.change_settings(request).await }
-        });
-        changed.await
     }
 
     /// Restores the tables of a backup, as [`Cluster::read_tables`] returned them, into a cluster without namespaces.
@@ -234,7 +217,10 @@ impl Cluster {
             async move { stub.restore_tables(request).await }
         });
         let response = response.await;
-        self.settle(id, &response);
+        // `call_until` releases only an id that is part of `kind`.
+        if let Idempotent::Repeatable = kind {
+            self.settle(id, &response);
+        }
         response
     }
 
@@ -275,10 +261,8 @@ impl Cluster {
         &self,
         request: v1::AdvanceNamespaceRestoreRequest,
     ) -> Result<v1::AdvanceNamespaceRestoreResponse, Error> {
-        let advanced = self.call(Idempotent::Repeatable, move |mut stub| async move {
-            stub.advance_namespace_restore(request).await
-        });
-        advanced.await
+        let kind = Idempotent::Repeatable;
+        rpc!(self, kind, advance_namespace_restore, request).await
     }
 
     /// Makes the node at this public address discard the data of earlier restores, and accept the parts of this one.
@@ -291,11 +275,8 @@ impl Cluster {
         let deadline = shared.deadline(Some(TABLES_TIMEOUT));
         let call = Call::new(vec![address.to_string()], deadline, Idempotent::Repeatable);
         let call = call.direct_only().long_running();
-        let prepared = any_server::call(shared, call, |channel| async move {
-            let request = v1::PrepareRestoreRequest { restore };
-            stub(channel).prepare_restore(request).await
-        });
-        prepared.await
+        let send = sender!(stub, prepare_restore, v1::PrepareRestoreRequest { restore });
+        any_server::call(shared, call, send).await
     }
 
     /// Writes the parts of one shard into the store of the node at this public address. The call is not retried. For

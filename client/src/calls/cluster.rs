@@ -35,26 +35,29 @@ pub struct Cluster {
 macro_rules! rpc {
     ($self:ident, $kind:expr, $method:ident, $request:expr) => {{
         let request = $request;
-        $self.call($kind, move |mut stub: Stub| {
+        let deadline = $self.shared().deadline(None);
+        $self.call_until(deadline, false, $kind, move |mut stub| {
             let request = request.clone();
             async move { stub.$method(request).await }
         })
     }};
 }
+pub(super) use rpc;
 
 /// Makes a call that the server may block on. The request carries the deadline, and one attempt may use all of the
 /// time.
 macro_rules! long_rpc {
     ($self:ident, $kind:expr, $method:ident, $request:expr) => {{
         let request = $request;
-        let deadline = $self.session.shared().deadline(None);
-        $self.call_until(deadline, true, $kind, move |mut stub: Stub| {
+        let deadline = $self.shared().deadline(None);
+        $self.call_until(deadline, true, $kind, move |mut stub| {
             let mut request = tonic::Request::new(request.clone());
             request.set_timeout(deadline.saturating_duration_since(Instant::now()));
             async move { stub.$method(request).await }
         })
     }};
 }
+pub(super) use long_rpc;
 
 impl Cluster {
     pub(crate) fn new(session: Session) -> Cluster {
@@ -172,9 +175,7 @@ impl Cluster {
             policy: Some(policy),
             if_not_exists,
         };
-        let response = rpc!(self, Idempotent::WithId(id), create_namespace, request).await;
-        self.session.settle(id, &response);
-        response
+        rpc!(self, Idempotent::WithId(id), create_namespace, request).await
     }
 
     /// Changes a namespace's policy. Fields that are 0 or empty stay unchanged. A new mode is in effect once the
@@ -215,9 +216,7 @@ impl Cluster {
             policy: Some(policy),
             grow,
         };
-        let response = rpc!(self, Idempotent::WithId(id), alter_namespace, request).await;
-        self.session.settle(id, &response);
-        response
+        rpc!(self, Idempotent::WithId(id), alter_namespace, request).await
     }
 
     pub async fn delete_namespace(&self, name: &str) -> Result<v1::DeleteNamespaceResponse, Error> {
@@ -227,9 +226,7 @@ impl Cluster {
             request_id: Some(wire_request_id(id)),
             name: name.to_string(),
         };
-        let response = rpc!(self, Idempotent::WithId(id), delete_namespace, request).await;
-        self.session.settle(id, &response);
-        response
+        rpc!(self, Idempotent::WithId(id), delete_namespace, request).await
     }
 
     /// Lists client sessions. `limit` is at most 10,000, and 0 means 1,000.
@@ -289,9 +286,7 @@ impl Cluster {
             change: Some(change),
             ..v1::ChangeSettingsRequest::default()
         };
-        let response = rpc!(self, Idempotent::WithId(id), change_settings, request).await;
-        self.session.settle(id, &response);
-        response
+        rpc!(self, Idempotent::WithId(id), change_settings, request).await
     }
 
     /// Moves the primary of a shard to the node `target`. With `None`, the managers choose the node.
@@ -389,20 +384,10 @@ impl Cluster {
             stopped_node,
             stopped_incarnation,
         };
-        let response = long_rpc!(self, Idempotent::WithId(id), force_promotion, request).await;
-        self.session.settle(id, &response);
-        response
+        long_rpc!(self, Idempotent::WithId(id), force_promotion, request).await
     }
 
-    pub(super) async fn call<T, F, R>(&self, kind: Idempotent, send: F) -> Result<T, Error>
-    where
-        F: Fn(Stub) -> R,
-        R: Future<Output = Result<Response<T>, Status>>,
-    {
-        let deadline = self.session.shared().deadline(None);
-        self.call_until(deadline, false, kind, send).await
-    }
-
+    /// Calls the managers, and releases the request id of `kind` unless the outcome is unknown.
     pub(super) async fn call_until<T, F, R>(
         &self,
         deadline: Instant,
@@ -440,7 +425,11 @@ impl Cluster {
         {
             return Ok(response);
         }
-        any_server::call(shared, call, send).await
+        let response = any_server::call(shared, call, send).await;
+        if let Idempotent::WithId(id) = kind {
+            self.settle(id, &response);
+        }
+        response
     }
 }
 

@@ -6,6 +6,7 @@ use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::object::{Object, Outcome, pair, request_id, wire_pair, wire_request_id};
 use crate::routing::any_server;
+use crate::routing::any_server::sender;
 use crate::transport::channel::Channel;
 use crate::transport::stubs::request_log;
 use bytes::Bytes;
@@ -156,12 +157,8 @@ impl Conflicts {
         if self.done {
             return Ok(None);
         }
-        let request = self.request.clone();
-        let response = call_any_server(&self.namespace, move |channel| {
-            let request = request.clone();
-            async move { request_log(channel).list_conflicts(request).await }
-        })
-        .await?;
+        let send = sender!(request_log, list_conflicts, self.request.clone());
+        let response = call_any_server(&self.namespace, send).await?;
         self.request.page_token.clone_from(&response.page_token);
         self.done = response.page_token.is_empty();
         let conflicts = response.conflicts.into_iter().map(summary);
@@ -262,11 +259,8 @@ impl Conflict {
             id: Some(id.wire()),
             refuse_forwarding: false,
         };
-        let response = call_any_server(namespace, move |channel| {
-            let request = request.clone();
-            async move { request_log(channel).get_conflict(request).await }
-        })
-        .await?;
+        let send = sender!(request_log, get_conflict, request);
+        let response = call_any_server(namespace, send).await?;
         let here = response.here.into_iter().map(|here| CurrentObject {
             key: here.key,
             stood: here.stood.map(|stood| pair(Some(stood))),

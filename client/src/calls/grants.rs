@@ -3,21 +3,17 @@
 //! A change returns when every member has applied it, or after one second with a list of the members that have not.
 //! Changes are idempotent.
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, long_rpc, rpc};
 use crate::access_token::AccessToken;
 use crate::check;
 use crate::error::Error;
 use crate::object::wire_request_id;
 use crate::routing::any_server::Idempotent;
-use crate::transport::channel::Channel;
 use bytes::Bytes;
-use std::future::Future;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
-use understudy_proto::RequestId;
+use understudy_proto::v1;
 use understudy_proto::v1::change_grants_request::Change;
-use understudy_proto::v1::{self, cluster_client::ClusterClient};
 
 type Changed = v1::ChangeGrantsResponse;
 
@@ -49,10 +45,7 @@ impl Cluster {
             request_id: Some(wire_request_id(id)),
             change: Some(change),
         };
-        let send = |mut stub: ClusterClient<Channel>, request| async move {
-            stub.change_grants(request).await
-        };
-        self.change_access(id, request, send).await
+        long_rpc!(self, Idempotent::WithId(id), change_grants, request).await
     }
 
     /// Lists the grants of one name, or all grants if `name` is `None`.
@@ -61,11 +54,7 @@ impl Cluster {
             name: name.unwrap_or_default().to_string(),
             stale: self.is_stale(),
         };
-        let response = self.call(Idempotent::Read, move |mut stub| {
-            let request = request.clone();
-            async move { stub.list_grants(request).await }
-        });
-        response.await
+        rpc!(self, Idempotent::Read, list_grants, request).await
     }
 
     /// Creates an access token whose bearer has the grants of `name`. The returned token is the only copy of the
@@ -84,10 +73,7 @@ impl Cluster {
             sha256: Bytes::copy_from_slice(&token.sha256()),
             until_ms: u64::try_from(until.as_millis()).unwrap_or(u64::MAX),
         };
-        let send = |mut stub: ClusterClient<Channel>, request| async move {
-            stub.create_token(request).await
-        };
-        let created = self.change_access(id, request, send).await?;
+        let created = long_rpc!(self, Idempotent::WithId(id), create_token, request).await?;
         Ok((token, created))
     }
 
@@ -98,40 +84,12 @@ impl Cluster {
             request_id: Some(wire_request_id(id)),
             id: token.to_string(),
         };
-        let send = |mut stub: ClusterClient<Channel>, request| async move {
-            stub.revoke_token(request).await
-        };
-        self.change_access(id, request, send).await
+        long_rpc!(self, Idempotent::WithId(id), revoke_token, request).await
     }
 
     pub async fn tokens(&self) -> Result<v1::ListTokensResponse, Error> {
         let stale = self.is_stale();
-        let response = self.call(Idempotent::Read, move |mut stub| async move {
-            stub.list_tokens(v1::ListTokensRequest { stale }).await
-        });
-        response.await
-    }
-
-    /// Sends a change. The manager waits for the members to apply it, so one attempt may use all of the time.
-    async fn change_access<T, F, R>(
-        &self,
-        id: RequestId,
-        request: T,
-        send: F,
-    ) -> Result<Changed, Error>
-    where
-        T: Clone,
-        F: Fn(ClusterClient<Channel>, Request<T>) -> R,
-        R: Future<Output = Result<Response<Changed>, Status>>,
-    {
-        let deadline = self.shared().deadline(None);
-        let response = self.call_until(deadline, true, Idempotent::WithId(id), |stub| {
-            let mut request = Request::new(request.clone());
-            request.set_timeout(deadline.saturating_duration_since(Instant::now()));
-            send(stub, request)
-        });
-        let answer = response.await;
-        self.settle(id, &answer);
-        answer
+        let request = v1::ListTokensRequest { stale };
+        rpc!(self, Idempotent::Read, list_tokens, request).await
     }
 }

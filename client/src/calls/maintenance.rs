@@ -2,7 +2,7 @@
 
 use super::cluster::Cluster;
 use crate::error::Error;
-use crate::routing::any_server::{self, Call, Idempotent};
+use crate::routing::any_server::{self, sender};
 use understudy_proto::v1::{self, maintenance_client::MaintenanceClient};
 
 impl Cluster {
@@ -13,13 +13,8 @@ impl Cluster {
         address: &str,
         request: v1::CompactStoreRequest,
     ) -> Result<v1::CompactStoreResponse, Error> {
-        let shared = self.shared();
-        let servers = vec![address.to_string()];
         // A compaction changes no data, so the call can be retried like a read.
-        let call = Call::new(servers, shared.deadline(None), Idempotent::Read).direct_only();
-        let response = any_server::call(shared, call.long_running(), move |channel| async move {
-            MaintenanceClient::new(channel).compact(request).await
-        });
-        response.await
+        let send = sender!(MaintenanceClient::new, compact, request);
+        any_server::call(self.shared(), self.call_to(address), send).await
     }
 }

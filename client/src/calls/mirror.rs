@@ -150,12 +150,8 @@ impl Mirror {
 
     /// Converts the mirror into a stream, which ends at the first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<MirrorEvent, Error>> + Send {
-        stream::unfold(Some(self), |mirror| async move {
-            let mut mirror = mirror?;
-            match mirror.next().await {
-                Ok(event) => Some((Ok(event), Some(mirror))),
-                Err(error) => Some((Err(error), None)),
-            }
+        stream::try_unfold(self, |mut mirror| async move {
+            Ok(Some((mirror.next().await?, mirror)))
         })
     }
 }

@@ -7,7 +7,7 @@ use crate::check;
 use crate::error::Error;
 use crate::expiry::ttl_ms;
 use crate::object::wire_request_id;
-use crate::routing::any_server::{self, Call, Idempotent};
+use crate::routing::any_server::{self, Call, Idempotent, sender};
 use crate::routing::long_stream::{LongStream, Next};
 use crate::routing::managers;
 use crate::session::Session;
@@ -17,7 +17,6 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::time::Duration;
 use tonic::{Response, Status};
-use understudy_proto::RequestId;
 use understudy_proto::limits::LIST_BYTES_MAX;
 use understudy_proto::v1::{self, naming_client::NamingClient};
 
@@ -51,11 +50,8 @@ impl Naming {
             site: self.session.shared().settings.site.clone(),
             revision: 0,
         };
-        self.call(Idempotent::Read, move |mut naming| {
-            let request = request.clone();
-            async move { naming.route(request).await }
-        })
-        .await
+        let send = sender!(stub, route, request);
+        self.call(Idempotent::Read, send).await
     }
 
     /// Returns the binding of a name.
@@ -65,11 +61,8 @@ impl Naming {
             name: name.to_string(),
             stale: false,
         };
-        self.call(Idempotent::Read, move |mut naming| {
-            let request = request.clone();
-            async move { naming.lookup(request).await }
-        })
-        .await
+        let send = sender!(stub, lookup, request);
+        self.call(Idempotent::Read, send).await
     }
 
     /// Binds a name to endpoints, or renews the binding, and returns its revision. The binding expires `lease` after
@@ -93,35 +86,27 @@ impl Naming {
             BindWhen::Absent => Some(0),
             BindWhen::Revision(revision) => Some(revision),
         };
-        let response = self.command(|id| {
-            let request = v1::BindRequest {
-                request_id: Some(wire_request_id(id)),
-                binding: Some(binding),
-                expected_revision,
-            };
-            move |mut naming: NamingClient<Channel>| {
-                let request = request.clone();
-                async move { naming.bind(request).await }
-            }
-        });
-        Ok(response.await?.revision)
+        let id = self.session.next_request_id();
+        let request = v1::BindRequest {
+            request_id: Some(wire_request_id(id)),
+            binding: Some(binding),
+            expected_revision,
+        };
+        let send = sender!(stub, bind, request);
+        Ok(self.call(Idempotent::WithId(id), send).await?.revision)
     }
 
     /// Removes a binding, and returns the table's revision.
     pub async fn unbind(&self, name: &str) -> Result<u64, Error> {
         check::name("name", name).map_err(Error::Invalid)?;
         let name = name.to_string();
-        let response = self.command(|id| {
-            let request = v1::UnbindRequest {
-                request_id: Some(wire_request_id(id)),
-                name,
-            };
-            move |mut naming: NamingClient<Channel>| {
-                let request = request.clone();
-                async move { naming.unbind(request).await }
-            }
-        });
-        Ok(response.await?.revision)
+        let id = self.session.next_request_id();
+        let request = v1::UnbindRequest {
+            request_id: Some(wire_request_id(id)),
+            name,
+        };
+        let send = sender!(stub, unbind, request);
+        Ok(self.call(Idempotent::WithId(id), send).await?.revision)
     }
 
     /// Lists all bindings whose names have this prefix. A binding that changes during the call appears in its old or
@@ -149,11 +134,8 @@ impl Naming {
             in_pages: true,
             after,
         };
-        self.call(Idempotent::Read, move |mut naming| {
-            let request = request.clone();
-            async move { naming.list_bindings(request).await }
-        })
-        .await
+        let send = sender!(stub, list_bindings, request);
+        self.call(Idempotent::Read, send).await
     }
 
     /// Watches the changes of the managers' tables.
@@ -167,32 +149,26 @@ impl Naming {
         }
     }
 
-    async fn command<T, F, R>(&self, send: impl FnOnce(RequestId) -> F) -> Result<T, Error>
-    where
-        F: Fn(NamingClient<Channel>) -> R,
-        R: Future<Output = Result<Response<T>, Status>>,
-    {
-        let id = self.session.next_request_id();
-        let response = self.call(Idempotent::WithId(id), send(id)).await;
-        self.session.settle(id, &response);
-        response
-    }
-
     async fn call<T, F, R>(&self, kind: Idempotent, send: F) -> Result<T, Error>
     where
-        F: Fn(NamingClient<Channel>) -> R,
+        F: Fn(Channel) -> R,
         R: Future<Output = Result<Response<T>, Status>>,
     {
         let shared = self.session.shared();
         let deadline = shared.deadline(None);
         let servers = managers::find(shared, deadline).await;
         let call = Call::new(servers, deadline, kind).for_managers();
-        any_server::call(shared, call, |channel| {
-            // A manager of an earlier version returns all bindings in one response.
-            send(NamingClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX))
-        })
-        .await
+        let response = any_server::call(shared, call, send).await;
+        if let Idempotent::WithId(id) = kind {
+            self.session.settle(id, &response);
+        }
+        response
     }
+}
+
+fn stub(channel: Channel) -> NamingClient<Channel> {
+    // A manager of an earlier version returns all bindings in one response.
+    NamingClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX)
 }
 
 /// An event of a [`NamingWatch`].
@@ -262,12 +238,8 @@ impl NamingWatch {
 
     /// Converts the watch into a stream, which ends at the first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<NamingEvent, Error>> + Send {
-        stream::unfold(Some(self), |watch| async move {
-            let mut watch = watch?;
-            match watch.next().await {
-                Ok(event) => Some((Ok(event), Some(watch))),
-                Err(error) => Some((Err(error), None)),
-            }
+        stream::try_unfold(self, |mut watch| async move {
+            Ok(Some((watch.next().await?, watch)))
         })
     }
 
@@ -278,10 +250,7 @@ impl NamingWatch {
         let deadline = shared.deadline(None);
         let servers = managers::find(&shared, deadline).await;
         let call = Call::new(servers, deadline, Idempotent::Read).for_managers();
-        let send = move |channel| {
-            let request = request.clone();
-            async move { NamingClient::new(channel).watch(request).await }
-        };
+        let send = sender!(NamingClient::new, watch, request);
         if let Err(error) = self.stream.open(&shared, call, send).await {
             return self.skip_compacted(error);
         }

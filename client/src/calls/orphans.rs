@@ -4,6 +4,7 @@ use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::object::{pair, wire_pair};
 use crate::routing::any_server;
+use crate::routing::any_server::sender;
 use crate::transport::stubs::request_log;
 use std::collections::BTreeMap;
 use std::future::{Future, IntoFuture};
@@ -68,11 +69,8 @@ impl Orphans {
             after,
             ..Default::default()
         };
-        any_server::call(shared, call, move |channel| {
-            let request = request.clone();
-            async move { request_log(channel).list_orphans(request).await }
-        })
-        .await
+        let send = sender!(request_log, list_orphans, request);
+        any_server::call(shared, call, send).await
     }
 }
 

@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::object::{pair, wire_pair};
 use crate::route::{CopyOrder, Route};
-use crate::routing::any_server::{Call, Idempotent};
+use crate::routing::any_server::{Call, Idempotent, sender};
 use crate::routing::long_stream::{LongStream, Next};
 use crate::transport::stubs::request_log;
 use bytes::Bytes;
@@ -160,13 +160,8 @@ impl Follow {
 
     /// Converts the reader into a stream, which ends at the first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<LogEvent, Error>> + Send {
-        stream::unfold(Some(self), |follow| async move {
-            let mut follow = follow?;
-            match follow.next().await {
-                Ok(Some(event)) => Some((Ok(event), Some(follow))),
-                Ok(None) => None,
-                Err(error) => Some((Err(error), None)),
-            }
+        stream::try_unfold(self, |mut follow| async move {
+            Ok(follow.next().await?.map(|event| (event, follow)))
         })
     }
 
@@ -215,10 +210,7 @@ impl Follow {
             ..self.request.clone()
         };
         let call = Call::new(servers, deadline, Idempotent::Read).with_route(route.clone());
-        let send = move |channel| {
-            let request = request.clone();
-            async move { request_log(channel).follow(request).await }
-        };
+        let send = sender!(request_log, follow, request);
         match self.stream.open(&shared, call, send).await {
             Ok(()) => Ok(()),
             Err(error) => self.skip_compacted(error),

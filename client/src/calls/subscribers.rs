@@ -5,7 +5,7 @@ use crate::namespace::Namespace;
 use crate::object::wire_request_id;
 use crate::retry::Attempts;
 use crate::route::Route;
-use crate::routing::any_server::{self, Call, Idempotent};
+use crate::routing::any_server::{self, Call, Idempotent, sender};
 use crate::transport::pipe::stream_failure;
 use crate::transport::stubs::distribution;
 use std::future::{Future, IntoFuture};
@@ -82,10 +82,8 @@ impl Namespace {
             let servers = shared.any_server(Some(&route));
             let call = Call::new(servers, deadline, kind).min_timeout(TELL_TIMEOUT);
             let call = call.with_route(route.clone());
-            let answer = any_server::call(shared, call, |channel| {
-                let request = request.clone();
-                async move { distribution(channel).tell(request).await }
-            });
+            let send = sender!(distribution, tell, request.clone());
+            let answer = any_server::call(shared, call, send);
             let reply = answer.await?.replies.into_iter().next();
             let Some(refused) = reply.and_then(|reply| reply.refused) else {
                 return Ok(());
@@ -118,11 +116,8 @@ impl Subscribers {
             limit: self.limit,
             local_only: false,
         };
-        any_server::call(shared, call, move |channel| {
-            let request = request.clone();
-            async move { distribution(channel).list_subscribers(request).await }
-        })
-        .await
+        let send = sender!(distribution, list_subscribers, request);
+        any_server::call(shared, call, send).await
     }
 }
 

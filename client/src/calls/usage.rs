@@ -3,7 +3,7 @@
 use super::cluster::Cluster;
 use crate::check;
 use crate::error::Error;
-use crate::routing::any_server::{self, Call, Idempotent};
+use crate::routing::any_server::{self, Call, Idempotent, sender};
 use understudy_proto::v1::{self, usage_client::UsageClient};
 
 impl Cluster {
@@ -20,11 +20,8 @@ impl Cluster {
             namespace: namespace.to_string(),
             round_trips,
         };
-        let response = any_server::call(self.shared(), self.call_to(address), move |channel| {
-            let request = request.clone();
-            async move { UsageClient::new(channel).get(request).await }
-        });
-        response.await
+        let send = sender!(UsageClient::new, get, request);
+        any_server::call(self.shared(), self.call_to(address), send).await
     }
 
     /// Returns the sizes of the shards whose primary is the node at this public address, by namespace.
@@ -39,24 +36,18 @@ impl Cluster {
         address: &str,
         request: v1::GetSizesRequest,
     ) -> Result<v1::GetSizesResponse, Error> {
-        let send = move |channel| {
-            let request = request.clone();
-            async move { UsageClient::new(channel).get_sizes(request).await }
-        };
+        let send = sender!(UsageClient::new, get_sizes, request);
         any_server::call(self.shared(), self.call_to(address), send).await
     }
 
     /// Returns the recent request rate, latency and replication lag of the node at this public address.
     pub async fn load_history(&self, address: &str) -> Result<v1::GetLoadHistoryResponse, Error> {
-        let send = |channel| async move {
-            UsageClient::new(channel)
-                .get_load_history(v1::GetLoadHistoryRequest {})
-                .await
-        };
+        let request = v1::GetLoadHistoryRequest {};
+        let send = sender!(UsageClient::new, get_load_history, request);
         any_server::call(self.shared(), self.call_to(address), send).await
     }
 
-    fn call_to(&self, address: &str) -> Call {
+    pub(super) fn call_to(&self, address: &str) -> Call {
         let (servers, deadline) = (vec![address.to_string()], self.shared().deadline(None));
         Call::new(servers, deadline, Idempotent::Read)
             .direct_only()

@@ -4,6 +4,7 @@ use crate::check;
 use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::routing::any_server;
+use crate::routing::any_server::sender;
 use crate::transport::stubs::objects;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -175,9 +176,6 @@ async fn compare(
         primary_wins: trusted.is_some(),
         trusted_node: trusted.unwrap_or(0),
     };
-    any_server::call(shared, call.long_running(), move |channel| {
-        let request = request.clone();
-        async move { objects(channel).verify(request).await }
-    })
-    .await
+    let send = sender!(objects, verify, request);
+    any_server::call(shared, call.long_running(), send).await
 }

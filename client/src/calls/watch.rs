@@ -8,6 +8,7 @@ use crate::check;
 use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::object::{pair, request_id, wire_pair};
+use crate::routing::any_server::sender;
 use crate::routing::long_stream::{LongStream, Next};
 use crate::transport::stubs::objects;
 use bytes::Bytes;
@@ -199,12 +200,8 @@ impl Watch {
 
     /// Converts the watch into a stream, which ends at the first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<Event, Error>> + Send {
-        stream::unfold(Some(self), |watch| async move {
-            let mut watch = watch?;
-            match watch.next().await {
-                Ok(event) => Some((Ok(event), Some(watch))),
-                Err(error) => Some((Err(error), None)),
-            }
+        stream::try_unfold(self, |mut watch| async move {
+            Ok(Some((watch.next().await?, watch)))
         })
     }
 
@@ -222,10 +219,7 @@ impl Watch {
                 .collect(),
             shard_count: 0,
         };
-        let send = move |channel| {
-            let request = request.clone();
-            async move { objects(channel).watch(request).await }
-        };
+        let send = sender!(objects, watch, request);
         // A node that is cut off accepts a watch, and ends it a moment later.
         let call = call.min_timeout(OPEN_TIMEOUT_MIN).shuffled();
         self.stream.open(&shared, call, send).await?;

@@ -27,6 +27,18 @@ use tonic::{Response, Status};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::{NodeId, RequestId};
 
+/// Builds the argument `send` of [`call`]. Each attempt sends a copy of the request to a method of `$stub(channel)`.
+macro_rules! sender {
+    ($stub:expr, $method:ident, $request:expr) => {{
+        let request = $request;
+        move |channel| {
+            let request = request.clone();
+            async move { $stub(channel).$method(request).await }
+        }
+    }};
+}
+pub(crate) use sender;
+
 /// Whether and why a call is safe to retry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Idempotent {

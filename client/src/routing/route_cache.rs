@@ -8,6 +8,7 @@ use super::any_server::{self, Call, Idempotent};
 use crate::calls::turns::Turns;
 use crate::error::{AttemptError, Error};
 use crate::route::{Redirect, Route};
+use crate::routing::any_server::sender;
 use crate::shared::Shared;
 use crate::transport::status::{STREAMING, attempt_error};
 use std::collections::HashMap;
@@ -297,12 +298,8 @@ impl RouteCache {
     }
 
     async fn fetch(&self, call: Call) -> Result<(), Error> {
-        let request = self.request(0);
-        let wire = any_server::call(&self.shared, call, move |channel| {
-            let request = request.clone();
-            async move { NamingClient::new(channel).route(request).await }
-        })
-        .await?;
+        let send = sender!(NamingClient::new, route, self.request(0));
+        let wire = any_server::call(&self.shared, call, send).await?;
         self.shared.learn_addresses(&wire);
         self.apply(&wire).map_err(Error::certain)?;
         Ok(())
