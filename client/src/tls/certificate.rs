@@ -99,7 +99,7 @@ impl Certificate {
         let alt_names = parts.extension(ALTERNATIVE_NAMES).unwrap_or_default();
         let usages = parts.extension(EXTENDED_KEY_USAGE);
         let for_server = |(_, usage): &Tagged<'_>| [SERVER, ANY].contains(usage);
-        let name = common_name(parts.subject).unwrap_or_else(|| only_name(&alt_names));
+        let name = common_name(parts.subject).or_else(|| only_name(&alt_names));
         Ok(Certificate {
             name: name.unwrap_or_default(),
             roles: roles(parts.subject),
@@ -107,7 +107,7 @@ impl Certificate {
             serial: hexadecimal(parts.serial),
             from: parts.from,
             until: parts.until,
-            issuer: common_name(parts.issuer).flatten().unwrap_or_default(),
+            issuer: common_name(parts.issuer).unwrap_or_default(),
             for_servers: usages.is_none_or(|usages| usages.iter().any(for_server)),
             is_ca: parts.is_ca(),
             chain: vec![CertificateDer::from(der.to_vec())],
@@ -207,12 +207,12 @@ impl fmt::Display for OutOfTime {
     }
 }
 
-/// Returns the last common name, which is the holder's own. `None` if there is none, and `Some(None)` if it is
-/// ambiguous or unreadable.
-fn common_name(name: &[u8]) -> Option<Option<String>> {
+/// Returns the last common name, which is the holder's own. The name is empty if it is ambiguous or unreadable, so that
+/// no alternative name replaces it.
+fn common_name(name: &[u8]) -> Option<String> {
     let mut last = attribute_values(name, COMMON_NAME).pop()?;
     let only = last.pop().flatten();
-    Some(only.filter(|name| last.is_empty() && !name.is_empty()))
+    Some(only.filter(|_| last.is_empty()).unwrap_or_default())
 }
 
 /// Returns the name of a certificate without a common name. Returns `None` if the preferred kind of alternative name
@@ -288,12 +288,12 @@ mod tests {
         let users = [(COMMON_NAME, "Users")];
         let alice = [(COMMON_NAME, "alice")];
         let found = |parts: &[&[(&[u8], &str)]]| common_name(&name(parts));
-        assert_eq!(found(&[&users, &alice]), Some(Some("alice".to_string())));
+        assert_eq!(found(&[&users, &alice]), Some("alice".to_string()));
         assert_eq!(found(&[]), None);
         let both = [(COMMON_NAME, "alice"), (COMMON_NAME, "bob")];
-        assert_eq!(found(&[&users, &both]), Some(None), "ambiguous");
+        assert_eq!(found(&[&users, &both]), Some(String::new()), "ambiguous");
         let with_unit = [(ORGANIZATIONAL_UNIT, "node"), (COMMON_NAME, "db1")];
-        assert_eq!(found(&[&with_unit]), Some(Some("db1".to_string())));
+        assert_eq!(found(&[&with_unit]), Some("db1".to_string()));
         assert_eq!(roles(&name(&[&with_unit])), [Role::Node]);
     }
 }
