@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import enum
 import math
 import os
 import random
@@ -32,6 +33,15 @@ CLOCK_CHECK_SECONDS = 1.0
 HAND_OVER_SECONDS = 1.0
 # A call that runs out of time this soon after another holder was seen is no sign of an outage.
 BLOCKED_SECONDS = 1.0
+
+
+class _Removal(enum.Enum):
+    """The result of an attempt to remove an owner or a waiter."""
+
+    DONE = enum.auto()
+    # The lock had another owner or none.
+    NOT_OWNER = enum.auto()
+    NO_RESPONSE = enum.auto()
 
 
 def _start_stopwatch() -> Callable[[], float]:
@@ -135,44 +145,46 @@ class Hold:
         return self.abandon()
 
     def release(self, was_held: bool) -> Plan[bool]:
-        if (yield from self._disown()) is False and was_held:
+        if (yield from self._disown()) is _Removal.NOT_OWNER and was_held:
             self._lose()
         yield from self.abandon()
         return was_held and not self.is_lost
 
     def abandon(self) -> Plan[bool]:
-        """Tries to remove the owner and the waiter. The result is False if the cluster did not respond.
+        """Tries to remove the owner and the waiter. Returns whether the cluster responded.
 
         If this plan is interrupted, it can run again.
         """
-        has_responded = (yield from self._disown()) is not None
+        has_responded = (yield from self._disown()) is not _Removal.NO_RESPONSE
         if self._may_be_queued and self._waiter is not None and self._process == process_id():
-            removal = Builder().delete(self._key, name=self._waiter.name)
-            has_responded = has_responded and (yield from self._clean_up(removal)) is not None
+            if has_responded:
+                removal = Builder().delete(self._key, name=self._waiter.name)
+                has_responded = (yield from self._clean_up(removal)) is not _Removal.NO_RESPONSE
             self._may_be_queued = False
         return has_responded
 
-    def _disown(self) -> Plan[bool | None]:
-        """The result is False if the lock had another owner or none, and None without a response."""
+    def _disown(self) -> Plan[_Removal]:
+        """Removes this owner from the object, if it may be stored."""
         if self._process != process_id():
-            return False
+            return _Removal.NOT_OWNER
         if (write := self._open_write) is not None:
             # A removal could overtake that write, unless it has an outcome first.
             with contextlib.suppress(UnderstudyError):
                 yield from write.repetition().send(self._clean_up_deadline())
             self._open_write = None
         if not self._may_be_stored:
-            return False
+            return _Removal.NOT_OWNER
         removal = self._if_owned().delete(self._key, name="").expire(self._key, HAND_OVER_SECONDS)
-        applied = yield from self._clean_up(removal)
+        result = yield from self._clean_up(removal)
         self._may_be_stored = False
-        return applied
+        return result
 
-    def _clean_up(self, builder: Builder) -> Plan[bool | None]:
+    def _clean_up(self, builder: Builder) -> Plan[_Removal]:
         try:
-            return (yield from self._send(builder, self._clean_up_deadline(), is_urgent=True)).applied
+            written = yield from self._send(builder, self._clean_up_deadline(), is_urgent=True)
         except UnderstudyError:
-            return None
+            return _Removal.NO_RESPONSE
+        return _Removal.DONE if written.applied else _Removal.NOT_OWNER
 
     def _clean_up_deadline(self) -> float:
         """The object expires by itself, so a longer attempt would gain little."""
