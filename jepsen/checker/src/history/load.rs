@@ -1,9 +1,11 @@
 //! Loads a complete history from one file, or merges several files by time.
+//!
+//! Events with equal times can have several valid orders (`ties.rs`). The public methods call each such order a *round*.
 
 use super::clock::Clock;
 use super::decode::{Decoded, Decoder};
 use super::event::InputError;
-use super::number::TimeUnit;
+use super::number::{Stamp, TimeUnit};
 use super::operation::{NEVER, Operation, Operations};
 use super::order::{self, Disagreement, Order, Stamps};
 use super::read::{self, Format};
@@ -38,12 +40,33 @@ pub struct History {
     pub has_intervals: bool,
     /// The other orders that the file suggests. A verdict is reliable only if it holds in these too.
     pub disagreements: Vec<Disagreement>,
-    /// The stamps that order the events: their times, or their indexes with [`Order::Index`].
-    stamps: Stamps,
+    keys: SortKeys,
     clock: Option<Clock>,
-    /// Each event's original position in its file.
+    /// The number of orders that events with equal times can have.
+    tie_orders: usize,
+}
+
+/// The values by which the events are sorted. Both lists have one item for each event, in the events' current order.
+#[derive(Default, Debug)]
+struct SortKeys {
+    /// The times, or the indexes with [`Order::Index`].
+    stamps: Stamps,
+    /// The original positions in the events' files.
     positions: Vec<usize>,
-    rounds: usize,
+}
+
+impl SortKeys {
+    fn push(&mut self, stamp: Option<Stamp>, position: usize) {
+        self.stamps.push(stamp);
+        self.positions.push(position);
+    }
+
+    /// Appends the keys of some events of `other`.
+    fn extend_from(&mut self, other: &SortKeys, events: impl Iterator<Item = usize>) {
+        for event in events {
+            self.push(other.stamps[event], other.positions[event]);
+        }
+    }
 }
 
 impl History {
@@ -63,10 +86,9 @@ impl History {
         history.source = decoder.source;
         history.has_intervals = decoder.intervals == Some(true);
         history.clock = decoder.clock;
-        history.positions = (0..history.stamps.len()).collect();
         let lacks_unit =
             options.time_unit.is_none() && matches!(history.clock, None | Some(Clock::Number));
-        let mut times = history.stamps.iter().flatten();
+        let mut times = history.keys.stamps.iter().flatten();
         if lacks_unit && (history.has_intervals || times.any(|time| !time.is_integer())) {
             history.clear_nanoseconds();
         }
@@ -113,8 +135,7 @@ impl History {
         self.source
             .remarks
             .extend(remarks.map(|(event, remark)| (event + events, remark)));
-        self.stamps.extend(file.stamps);
-        self.positions.extend(file.positions);
+        self.keys.extend_from(&file.keys, 0..file.keys.stamps.len());
         Ok(())
     }
 
@@ -124,27 +145,29 @@ impl History {
         self.sort(Order::Time)
     }
 
-    /// Returns the largest number of processes that return and call again at the same time, or 0 if the lines order the
-    /// events. The operations reflect the sequence of only one of these processes, which differs in each round.
+    /// Returns the number of orders (rounds) in which events with equal times have to be checked, or 0 if the lines order the
+    /// events. It is the largest number of processes that return and call again at the same time, because one order
+    /// reflects the sequence of only one of these processes.
     pub fn rounds(&self) -> usize {
-        self.rounds
+        self.tie_orders
     }
 
-    /// Reorders events with equal times for a round below [`History::rounds`]. A violation in any round is real.
+    /// Puts events with equal times into the order with this number, which is below [`History::rounds`].
+    /// A violation in any of these orders is real.
     pub fn select_round(&mut self, round: usize) {
         let mut points = order::points(&self.operations);
-        let position = |event: usize| self.positions[event];
-        self.rounds = ties::sort(
+        let position = |event: usize| self.keys.positions[event];
+        self.tie_orders = ties::sort(
             &mut points,
             &self.operations,
-            &self.stamps,
+            &self.keys.stamps,
             &position,
             round,
         );
         order::renumber(&mut self.operations, &points);
         let old_events = || points.iter().map(|point| point.event);
-        self.stamps = old_events().map(|old| self.stamps[old]).collect();
-        self.positions = old_events().map(|old| self.positions[old]).collect();
+        let old_keys = std::mem::take(&mut self.keys);
+        self.keys.extend_from(&old_keys, old_events());
         let mut remarks = std::mem::take(&mut self.source.remarks);
         let moved = |(new, old)| Some((new, remarks.remove(&(old as u32))?));
         self.source.remarks = (0..).zip(old_events()).filter_map(moved).collect();
@@ -162,7 +185,7 @@ impl History {
         }) = decoder.next_event()?
         {
             let line = event.line;
-            self.stamps.push(time);
+            self.keys.push(time, indexes.len());
             indexes.push(index);
             match self.operations.add(event, &mut open)? {
                 None => decoder
@@ -205,7 +228,7 @@ impl History {
             Some(Order::Lines) => Ok(()),
             Some(Order::Time) => self.sort(Order::Time),
             Some(Order::Index) => {
-                self.stamps = indexes;
+                self.keys.stamps = indexes;
                 self.sort(Order::Index)
             }
             None => self.find_disagreements(&indexes),
@@ -213,7 +236,7 @@ impl History {
     }
 
     fn find_disagreements(&mut self, indexes: &Stamps) -> Result<(), InputError> {
-        for (order, stamps) in [(Order::Time, &self.stamps), (Order::Index, indexes)] {
+        for (order, stamps) in [(Order::Time, &self.keys.stamps), (Order::Index, indexes)] {
             if stamps.iter().flatten().is_sorted() {
                 continue;
             }
@@ -234,8 +257,8 @@ impl History {
     }
 
     fn sort(&mut self, order: Order) -> Result<(), InputError> {
-        order::require_stamps(&self.operations, order, &self.stamps)?;
-        order::require_forward(&self.operations, order, &self.stamps)?;
+        order::require_stamps(&self.operations, order, &self.keys.stamps)?;
+        order::require_forward(&self.operations, order, &self.keys.stamps)?;
         self.require_sequential_processes()?;
         self.select_round(0);
         Ok(())
@@ -246,7 +269,7 @@ impl History {
         let span = |operation: &Operation| {
             Some((
                 operation.process,
-                order::span(operation, &self.stamps)?,
+                order::span(operation, &self.keys.stamps)?,
                 operation.line,
             ))
         };
