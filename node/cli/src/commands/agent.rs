@@ -6,6 +6,7 @@ use super::exit::{CommandError, CommandResult, Exit, one_line};
 use super::output::{Output, Rows};
 use super::server::{NoFlags, ServerArgs, warn_if_insecure};
 use super::server_ports::{Ports, address, load_transport};
+use super::show::or_dash;
 use crate::page::About;
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -259,11 +260,7 @@ fn print(
                     process.pid.to_string()
                 },
                 process.starts.to_string(),
-                if process.last_end.is_empty() {
-                    "-".to_string()
-                } else {
-                    process.last_end.clone()
-                },
+                or_dash(process.last_end.clone()),
             ]);
         }
         rows

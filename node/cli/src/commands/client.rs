@@ -1,12 +1,13 @@
 //! The flags and setup that all client commands share: endpoints, namespace, timeouts, TLS and output format.
 
-use super::exit::CommandError;
-use super::output::{Output, note};
+use super::exit::{CommandError, CommandResult, Exit};
+use super::output::{Output, Rows, note};
 use super::token::own_token;
 use clap::Args;
+use serde_json::Value;
 use std::path::PathBuf;
 use std::time::Duration;
-use understudy_client::{Client, Error, Namespace, Settings, v1};
+use understudy_client::{Client, Cluster, Error, Namespace, Settings, v1};
 use understudy_runtime::config::{ClientConfig, FlagValue, Layers, Problem, load};
 use understudy_runtime::tls::{self, Tls};
 use understudy_runtime::traces::{Counts, Tracer};
@@ -68,24 +69,6 @@ pub struct TimeoutFlags {
     keepalive_timeout_ms: Option<u64>,
 }
 
-impl TimeoutFlags {
-    fn values(&self) -> impl Iterator<Item = FlagValue> {
-        let all = [
-            ("attempt_timeout_ms", self.attempt_timeout_ms),
-            ("connect_timeout_ms", self.connect_timeout_ms),
-            ("keepalive_interval_ms", self.keepalive_interval_ms),
-            ("keepalive_timeout_ms", self.keepalive_timeout_ms),
-        ];
-        all.into_iter().filter_map(|(key, ms)| {
-            Some(FlagValue {
-                key: key.to_string(),
-                text: ms?.to_string(),
-                flag: format!("--{}", key.replace('_', "-")),
-            })
-        })
-    }
-}
-
 /// With which certificate servers are asked.
 #[derive(Clone, Debug, Default, Args)]
 pub struct TlsFlags {
@@ -101,21 +84,6 @@ pub struct TlsFlags {
 }
 
 impl TlsFlags {
-    fn values(&self) -> impl Iterator<Item = FlagValue> {
-        let all = [
-            ("tls.cert", &self.tls_cert),
-            ("tls.key", &self.tls_key),
-            ("tls.ca", &self.tls_ca),
-        ];
-        all.into_iter().filter_map(|(key, text)| {
-            Some(FlagValue {
-                key: key.to_string(),
-                text: text.clone()?,
-                flag: format!("--{}", key.replace('.', "-")),
-            })
-        })
-    }
-
     /// Loads the TLS configuration for commands that call a server without a `Client`. `None` means plaintext.
     pub fn load(&self) -> Result<Option<Tls>, CommandError> {
         let flags = ClientFlags {
@@ -205,34 +173,32 @@ impl ClientFlags {
             Output::Table => "table".to_string(),
             Output::Json => "json".to_string(),
         });
+        let (timeouts, tls) = (&self.timeouts, &self.tls);
+        let ms = |ms: Option<u64>| ms.map(|ms| ms.to_string());
         let all = [
-            (
-                "endpoints",
-                self.endpoints.as_ref().map(|list| list.join(",")),
-            ),
+            ("endpoints", self.endpoints.as_ref().map(|it| it.join(","))),
             ("cluster_id", self.cluster_id.clone()),
             ("namespace", self.namespace.clone()),
             ("site", self.site.clone()),
-            (
-                "deadline_ms",
-                self.deadline_ms.map(|number| number.to_string()),
-            ),
+            ("deadline_ms", ms(self.deadline_ms)),
             ("output", output),
+            ("attempt_timeout_ms", ms(timeouts.attempt_timeout_ms)),
+            ("connect_timeout_ms", ms(timeouts.connect_timeout_ms)),
+            ("keepalive_interval_ms", ms(timeouts.keepalive_interval_ms)),
+            ("keepalive_timeout_ms", ms(timeouts.keepalive_timeout_ms)),
+            ("tls.cert", tls.tls_cert.clone()),
+            ("tls.key", tls.tls_key.clone()),
+            ("tls.ca", tls.tls_ca.clone()),
+            ("tracing.otlp", self.tracing_otlp.clone()),
         ];
         let given = all.into_iter().filter_map(|(key, text)| {
             Some(FlagValue {
                 key: key.to_string(),
                 text: text?,
-                flag: format!("--{}", key.replace('_', "-")),
+                flag: format!("--{}", key.replace(['_', '.'], "-")),
             })
         });
-        let otlp = self.tracing_otlp.clone().map(|text| FlagValue {
-            key: "tracing.otlp".to_string(),
-            text,
-            flag: "--tracing-otlp".to_string(),
-        });
-        let given = given.chain(self.timeouts.values());
-        given.chain(self.tls.values()).chain(otlp).collect()
+        given.collect()
     }
 }
 
@@ -243,6 +209,29 @@ impl Context {
 
     pub fn namespace_name(&self) -> &str {
         &self.namespace
+    }
+
+    /// Returns the handle for the managers. With `stale`, any manager may serve reads.
+    pub fn cluster(&self, stale: bool) -> Cluster {
+        let cluster = self.client.cluster();
+        if stale { cluster.stale() } else { cluster }
+    }
+
+    /// Prints a change of the managers' tables, such as `deleted NAME`, with its revision.
+    pub fn print_change(
+        &self,
+        mut document: Value,
+        verb: &'static str,
+        subject: impl ToString,
+        revision: u64,
+    ) -> CommandResult {
+        document["revision"] = revision.into();
+        let facts = [
+            (verb, subject.to_string()),
+            ("revision", revision.to_string()),
+        ];
+        self.output.print_done(&document, || Rows::facts(facts));
+        Ok(Exit::Done)
     }
 }
 

@@ -163,8 +163,7 @@ pub async fn run(args: Args) -> CommandResult {
 impl StatusFlags {
     async fn open(&self) -> Result<(Context, Cluster), CommandError> {
         let context = self.client.connect().await?;
-        let cluster = context.client.cluster();
-        let cluster = if self.stale { cluster.stale() } else { cluster };
+        let cluster = context.cluster(self.stale);
         Ok((context, cluster))
     }
 }
@@ -459,12 +458,6 @@ async fn remove(context: &Context, node: MemberArg) -> CommandResult {
     let removed = context.client.cluster().remove_node(node).await;
     let removed =
         removed.map_err(|error| CommandError::of(format!("removing node {node}"), &error))?;
-    let document = json!({ "node": node, "revision": removed.revision });
-    context.output.print_done(&document, || {
-        Rows::facts([
-            ("removed", node.to_string()),
-            ("revision", removed.revision.to_string()),
-        ])
-    });
-    Ok(Exit::Done)
+    let document = json!({ "node": node });
+    context.print_change(document, "removed", node, removed.revision)
 }

@@ -22,8 +22,7 @@ pub struct Args {
 
 pub async fn run(args: Args) -> CommandResult {
     let context = args.client.connect().await?;
-    let cluster = context.client.cluster();
-    let cluster = if args.stale { cluster.stale() } else { cluster };
+    let cluster = context.cluster(args.stale);
     let namespace = args.client.namespace.as_deref();
     let listed = cluster.failovers(namespace, args.limit).await;
     let listed = listed.map_err(|error| CommandError::of("listing the failovers", &error))?;

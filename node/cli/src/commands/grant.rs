@@ -124,7 +124,7 @@ pub async fn grant(args: GrantArgs) -> CommandResult {
     let granted = context.client.cluster().grant(grant.clone()).await;
     let granted =
         granted.map_err(|error| failed(&format!("the grant to {}", args.name), &error))?;
-    let document = document(&grant, &granted, json!({}));
+    let document = with_change(grant_json(&grant), &granted);
     context.output.print_done(&document, || rows([&grant]));
     warn_after_change(&granted);
     Ok(Exit::Done)
@@ -139,11 +139,9 @@ pub async fn revoke(args: RevokeArgs) -> CommandResult {
     let revoked = context.client.cluster().revoke(grant.clone()).await;
     let revoked = revoked.map_err(|error| failed(&revoke_action(&args.name), &error))?;
     let remaining: Vec<Value> = revoked.still.iter().map(grant_json).collect();
-    let document = document(
-        &grant,
-        &revoked,
-        json!({ "revoked": true, "still": remaining }),
-    );
+    let mut document = with_change(grant_json(&grant), &revoked);
+    document["revoked"] = json!(true);
+    document["still"] = json!(remaining);
     let name = to_text(args.name.as_bytes());
     context.output.print_done(&document, || {
         Rows::facts([("revoked", format!("{name}: {}", right_text(&grant)))])
@@ -159,13 +157,7 @@ pub async fn revoke(args: RevokeArgs) -> CommandResult {
 async fn revoke_all(context: &Context, name: &str) -> CommandResult {
     let revoked = context.client.cluster().revoke_all(name).await;
     let revoked = revoked.map_err(|error| failed(&revoke_action(name), &error))?;
-    let document = json!({
-        "name": name,
-        "revoked": true,
-        "revision": revoked.revision,
-        "on": revoked.on,
-        "behind": behind_json(&revoked),
-    });
+    let document = with_change(json!({ "name": name, "revoked": true }), &revoked);
     context.output.print_done(&document, || {
         Rows::facts([("revoked", format!("all grants and tokens of {name}"))])
     });
@@ -177,19 +169,11 @@ fn revoke_action(name: &str) -> String {
     format!("revoking the rights of {name}")
 }
 
-/// Describes the change as JSON, including the servers on which it is not in effect yet.
-fn document(grant: &v1::Grant, changed: &v1::ChangeGrantsResponse, extra: Value) -> Value {
-    let mut document = grant_json(grant);
-    let changed_json = json!({
-        "revision": changed.revision,
-        "on": changed.on,
-        "behind": behind_json(changed),
-    });
-    for fields in [changed_json, extra] {
-        if let (Value::Object(all), Value::Object(fields)) = (&mut document, fields) {
-            all.extend(fields);
-        }
-    }
+/// Adds the revision of an access change to `document`, and the servers on which the change is not in effect yet.
+pub fn with_change(mut document: Value, changed: &v1::ChangeGrantsResponse) -> Value {
+    document["revision"] = json!(changed.revision);
+    document["on"] = json!(changed.on);
+    document["behind"] = json!(behind_json(changed));
     document
 }
 

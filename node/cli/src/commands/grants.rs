@@ -2,9 +2,9 @@
 
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandResult, Exit};
-use super::grant::failed;
+use super::grant::{failed, with_change};
 use super::output::{Rows, note};
-use super::show_grants::{behind_json, grant_json, rows, warn_after_change};
+use super::show_grants::{grant_json, rows, warn_after_change};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
@@ -51,9 +51,7 @@ pub async fn run(args: Args) -> CommandResult {
 }
 
 async fn list(context: &Context, name: Option<&str>, stale: bool) -> CommandResult {
-    let cluster = context.client.cluster();
-    let cluster = if stale { cluster.stale() } else { cluster };
-    let listed = cluster.grants(name).await;
+    let listed = context.cluster(stale).grants(name).await;
     let listed = listed.map_err(|error| failed("listing the grants", &error))?;
     let list: Vec<Value> = listed.grants.iter().map(grant_json).collect();
     let document = json!({ "on": listed.on, "grants": list, "revision": listed.revision });
@@ -70,11 +68,7 @@ async fn switch(context: &Context, on: bool) -> CommandResult {
     let switched = context.client.cluster().switch_grants(on).await;
     let what = if on { "on" } else { "off" };
     let switched = switched.map_err(|error| failed(&format!("switching grants {what}"), &error))?;
-    let document = json!({
-        "on": switched.on,
-        "revision": switched.revision,
-        "behind": behind_json(&switched),
-    });
+    let document = with_change(json!({}), &switched);
     context
         .output
         .print_done(&document, || Rows::facts([("grants", what.to_string())]));

@@ -222,7 +222,11 @@ pub async fn run(args: Args) -> CommandResult {
             client,
         } => {
             let policy = policy.wire(mode.wire(), shards.unwrap_or(0));
-            create(&client.connect().await?, &name, policy, if_not_exists).await
+            let context = client.connect().await?;
+            let cluster = context.client.cluster();
+            let created = cluster.create_namespace(&name, policy.clone(), if_not_exists);
+            let failed = |error| CommandError::of(format!("creating namespace '{name}'"), &error);
+            print_namespace(&context, &policy, created.await.map_err(failed)?)
         }
         Verb::List { stale, client } => list(&client.connect().await?, stale).await,
         Verb::Alter {
@@ -258,25 +262,6 @@ pub async fn run(args: Args) -> CommandResult {
         }
         Verb::Delete { name, client } => delete(&client.connect().await?, &name).await,
     }
-}
-
-async fn create(
-    context: &Context,
-    name: &str,
-    policy: NamespacePolicy,
-    if_not_exists: bool,
-) -> CommandResult {
-    let created = context
-        .client
-        .cluster()
-        .create_namespace(name, policy.clone(), if_not_exists)
-        .await;
-    print_namespace(
-        context,
-        &policy,
-        created
-            .map_err(|error| CommandError::of(format!("creating namespace '{name}'"), &error))?,
-    )
 }
 
 async fn alter(
@@ -345,8 +330,7 @@ fn print_namespace(
 }
 
 async fn list(context: &Context, stale: bool) -> CommandResult {
-    let cluster = context.client.cluster();
-    let cluster = if stale { cluster.stale() } else { cluster };
+    let cluster = context.cluster(stale);
     let listed = cluster.namespaces().await;
     let listed = listed.map_err(|error| CommandError::of("listing the namespaces", &error))?;
     let sizes = Sizes::fetch(&context.client, &cluster).await;
@@ -372,14 +356,8 @@ async fn delete(context: &Context, name: &str) -> CommandResult {
     let deleted = context.client.cluster().delete_namespace(name).await;
     let deleted = deleted
         .map_err(|error| CommandError::of(format!("deleting namespace '{name}'"), &error))?;
-    let document = json!({ "name": name, "deleted": true, "revision": deleted.revision });
-    context.output.print_done(&document, || {
-        Rows::facts([
-            ("deleted", name.to_string()),
-            ("revision", deleted.revision.to_string()),
-        ])
-    });
-    Ok(Exit::Done)
+    let document = json!({ "name": name, "deleted": true });
+    context.print_change(document, "deleted", name, deleted.revision)
 }
 
 fn mode_text(mode: WireMode) -> &'static str {

@@ -34,41 +34,9 @@ enum Verb {
         client: ClientFlags,
     },
     /// Stream changes to service names
-    Watch {
-        /// Only this name and those below it
-        #[arg(default_value = "")]
-        prefix: String,
-        /// Also print changes of shards, cluster members and namespaces
-        #[arg(long)]
-        all: bool,
-        /// Begin with the changes after this revision
-        #[arg(long, value_name = "REVISION")]
-        after: Option<u64>,
-        /// Exit after this many changes
-        #[arg(long, short = 'l', value_name = "NUMBER")]
-        limit: Option<u64>,
-        #[command(flatten)]
-        client: ClientFlags,
-    },
+    Watch(WatchArgs),
     /// Bind a name to endpoints, or renew the binding
-    Bind {
-        /// The service name, whose parts are separated by `/`
-        name: String,
-        /// Up to 64 endpoints, in any format
-        #[arg(required = true, id = "bound-endpoints", value_name = "ENDPOINT")]
-        endpoints: Vec<String>,
-        /// Let the binding expire unless it is renewed within this many milliseconds. 0: never
-        #[arg(long, value_name = "NUMBER", default_value_t = 0)]
-        lease_ms: u64,
-        /// Only if nothing is bound to that name
-        #[arg(long, conflicts_with = "if_revision")]
-        if_absent: bool,
-        /// Only if the binding has this revision
-        #[arg(long, value_name = "REVISION")]
-        if_revision: Option<u64>,
-        #[command(flatten)]
-        client: ClientFlags,
-    },
+    Bind(BindArgs),
     /// Remove a service name
     Unbind {
         /// The service name
@@ -78,42 +46,50 @@ enum Verb {
     },
 }
 
+#[derive(Debug, clap::Args)]
+struct WatchArgs {
+    /// Only this name and those below it
+    #[arg(default_value = "")]
+    prefix: String,
+    /// Also print changes of shards, cluster members and namespaces
+    #[arg(long)]
+    all: bool,
+    /// Begin with the changes after this revision
+    #[arg(long, value_name = "REVISION")]
+    after: Option<u64>,
+    /// Exit after this many changes
+    #[arg(long, short = 'l', value_name = "NUMBER")]
+    limit: Option<u64>,
+    #[command(flatten)]
+    client: ClientFlags,
+}
+
+#[derive(Debug, clap::Args)]
+struct BindArgs {
+    /// The service name, whose parts are separated by `/`
+    name: String,
+    /// Up to 64 endpoints, in any format
+    #[arg(required = true, id = "bound-endpoints", value_name = "ENDPOINT")]
+    endpoints: Vec<String>,
+    /// Let the binding expire unless it is renewed within this many milliseconds. 0: never
+    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    lease_ms: u64,
+    /// Only if nothing is bound to that name
+    #[arg(long, conflicts_with = "if_revision")]
+    if_absent: bool,
+    /// Only if the binding has this revision
+    #[arg(long, value_name = "REVISION")]
+    if_revision: Option<u64>,
+    #[command(flatten)]
+    client: ClientFlags,
+}
+
 pub async fn run(args: Args) -> CommandResult {
     match args.verb {
         Verb::List { prefix, client } => list(&client.connect().await?, trim_prefix(&prefix)).await,
         Verb::Lookup { name, client } => lookup(&client.connect().await?, &name).await,
-        Verb::Watch {
-            prefix,
-            all,
-            after,
-            limit,
-            client,
-        } => {
-            watch(
-                &client.connect().await?,
-                trim_prefix(&prefix),
-                all,
-                after,
-                limit,
-            )
-            .await
-        }
-        Verb::Bind {
-            name,
-            endpoints,
-            lease_ms,
-            if_absent,
-            if_revision,
-            client,
-        } => {
-            let when = match (if_absent, if_revision) {
-                (true, _) => BindWhen::Absent,
-                (false, Some(revision)) => BindWhen::Revision(revision),
-                (false, None) => BindWhen::Always,
-            };
-            let lease = (lease_ms > 0).then(|| Duration::from_millis(lease_ms));
-            bind(&client.connect().await?, &name, endpoints, lease, when).await
-        }
+        Verb::Watch(args) => watch(args).await,
+        Verb::Bind(args) => bind(args).await,
         Verb::Unbind { name, client } => unbind(&client.connect().await?, &name).await,
     }
 }
@@ -186,27 +162,19 @@ async fn lookup(context: &Context, name: &str) -> CommandResult {
     Ok(Exit::Done)
 }
 
-async fn bind(
-    context: &Context,
-    name: &str,
-    endpoints: Vec<String>,
-    lease: Option<Duration>,
-    when: BindWhen,
-) -> CommandResult {
-    let bound = context
-        .client
-        .naming()
-        .bind(name, endpoints, lease, when)
-        .await;
+async fn bind(args: BindArgs) -> CommandResult {
+    let when = match (args.if_absent, args.if_revision) {
+        (true, _) => BindWhen::Absent,
+        (false, Some(revision)) => BindWhen::Revision(revision),
+        (false, None) => BindWhen::Always,
+    };
+    let lease = (args.lease_ms > 0).then(|| Duration::from_millis(args.lease_ms));
+    let context = args.client.connect().await?;
+    let (naming, name) = (context.client.naming(), &args.name);
+    let bound = naming.bind(name, args.endpoints, lease, when).await;
     let revision = bound.map_err(|error| bind_error(format!("binding '{name}'"), &error, when))?;
-    let document = json!({ "name": name, "revision": revision });
-    context.output.print_done(&document, || {
-        Rows::facts([
-            ("bound", name.to_string()),
-            ("revision", revision.to_string()),
-        ])
-    });
-    Ok(Exit::Done)
+    let document = json!({ "name": name });
+    context.print_change(document, "bound", name, revision)
 }
 
 /// Converts the error of a bind. If a conditional bind is refused, its condition was not met.
@@ -222,32 +190,22 @@ async fn unbind(context: &Context, name: &str) -> CommandResult {
     let revision = context.client.naming().unbind(name).await;
     let revision =
         revision.map_err(|error| CommandError::of(format!("unbinding '{name}'"), &error))?;
-    let document = json!({ "name": name, "revision": revision });
-    context.output.print_done(&document, || {
-        Rows::facts([
-            ("unbound", name.to_string()),
-            ("revision", revision.to_string()),
-        ])
-    });
-    Ok(Exit::Done)
+    let document = json!({ "name": name });
+    context.print_change(document, "unbound", name, revision)
 }
 
-async fn watch(
-    context: &Context,
-    prefix: &str,
-    all: bool,
-    after: Option<u64>,
-    limit: Option<u64>,
-) -> CommandResult {
+async fn watch(args: WatchArgs) -> CommandResult {
+    let context = args.client.connect().await?;
+    let prefix = trim_prefix(&args.prefix);
     let mut watch = context.client.naming().watch().prefix(prefix);
-    if all {
+    if args.all {
         watch = watch.all_tables();
     }
-    if let Some(revision) = after {
+    if let Some(revision) = args.after {
         watch = watch.after(revision);
     }
     let mut reader = StdoutWatcher::new();
-    for _ in 0..limit.unwrap_or(u64::MAX) {
+    for _ in 0..args.limit.unwrap_or(u64::MAX) {
         let event = tokio::select! {
             event = watch.next() => event.map_err(|error| CommandError::of("the watch", &error))?,
             () = reader.closed() => break,

@@ -24,7 +24,7 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> CommandResult {
-    debug_assert_eq!(args.verb, "list");
+    assert_eq!(args.verb, "list");
     let context = args.client.connect().await?;
     // As in a request, 0 means the default.
     let mut remaining = if args.limit == 0 {

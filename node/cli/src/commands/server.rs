@@ -98,90 +98,67 @@ server_config!(AgentConfig, "agent");
 server_config!(RelayConfig, "relay");
 
 /// The settings that managers and nodes have in common.
-trait RoleConfig: ServerConfig + Advertised {
-    fn listen(&self) -> &Listen;
-    fn tls(&self) -> &TlsSettings;
-    fn audit(&self) -> &AuditSettings;
-    fn per_client(&self) -> &PerClient;
-    /// The memory budget, which only nodes have.
-    fn budget(&self) -> Option<Budget>;
-    fn shutdown_timeout_ms(&self) -> u64;
+struct Role<'a> {
+    listen: &'a Listen,
+    tls: &'a TlsSettings,
+    audit: &'a AuditSettings,
+    per_client: PerClient,
+    /// The number of processors to run on, which only nodes limit.
+    processors: Option<usize>,
+    shutdown_timeout_ms: u64,
     /// The number of files that the store and the data threads may keep open.
-    fn store_files(&self) -> u32;
+    store_files: u32,
     /// The name of the process on the web page.
-    fn title(&self) -> String;
+    title: String,
     /// The advertised addresses, first the one for clients. Unset ones are empty.
-    fn advertised(&self) -> [&str; 3];
+    advertised: [&'a str; 3],
 }
 
-macro_rules! role_config {
-    ($config:ty, $budget:expr, $store_files:expr, $title:expr, $advertised:expr) => {
-        impl RoleConfig for $config {
-            fn listen(&self) -> &Listen {
-                &self.listen
-            }
-            fn tls(&self) -> &TlsSettings {
-                &self.tls
-            }
-            fn audit(&self) -> &AuditSettings {
-                &self.audit
-            }
-            fn per_client(&self) -> &PerClient {
-                &self.per_client
-            }
-            fn budget(&self) -> Option<Budget> {
-                let budget: fn(&$config) -> Option<Budget> = $budget;
-                budget(self)
-            }
-            fn shutdown_timeout_ms(&self) -> u64 {
-                self.shutdown_timeout_ms
-            }
-            fn store_files(&self) -> u32 {
-                let store_files: fn(&$config) -> u32 = $store_files;
-                store_files(self)
-            }
-            fn title(&self) -> String {
-                let title: fn(&$config) -> String = $title;
-                title(self)
-            }
-            fn advertised(&self) -> [&str; 3] {
-                let advertised: fn(&$config) -> [&str; 3] = $advertised;
-                advertised(self)
-            }
-        }
-    };
+trait RoleConfig: ServerConfig + Advertised {
+    fn role(&self) -> Role<'_>;
 }
-// 64 is the limit on open files with which the managers' Raft log is opened.
-role_config!(
-    ManagerConfig,
-    |_| None,
-    |_| 64,
-    |config| match config.id {
-        0 => format!("manager {}", config.name).trim_end().to_string(),
-        id => format!("manager {id}"),
-    },
-    |config| [&config.advertise.public, &config.advertise.internal, ""]
-);
-role_config!(
-    NodeConfig,
-    |config| Some(Budget::new(config, Machine::current())),
-    |config| {
+
+impl RoleConfig for ManagerConfig {
+    fn role(&self) -> Role<'_> {
+        Role {
+            listen: &self.listen,
+            tls: &self.tls,
+            audit: &self.audit,
+            per_client: self.per_client.clone(),
+            processors: None,
+            shutdown_timeout_ms: self.shutdown_timeout_ms,
+            // The managers' Raft log is opened with this limit on open files.
+            store_files: 64,
+            title: match self.id {
+                0 => format!("manager {}", self.name).trim_end().to_string(),
+                id => format!("manager {id}"),
+            },
+            advertised: [&self.advertise.public, &self.advertise.internal, ""],
+        }
+    }
+}
+
+impl RoleConfig for NodeConfig {
+    fn role(&self) -> Role<'_> {
+        let (budget, advertise) = (Budget::new(self, Machine::current()), &self.advertise);
         // Each data thread's runtime holds up to four descriptors: 256 on a machine with 128 processors.
-        let budget = Budget::new(config, Machine::current());
-        budget
-            .open_files
-            .saturating_add(4 * budget.data_threads as u32)
-    },
-    |config| match config.name.as_str() {
-        "" => "node".to_string(),
-        name => format!("node {name}"),
-    },
-    |config| [
-        &config.advertise.inside,
-        &config.advertise.outside,
-        &config.advertise.internal
-    ]
-);
+        let thread_files = 4 * budget.data_threads as u32;
+        Role {
+            listen: &self.listen,
+            tls: &self.tls,
+            audit: &self.audit,
+            per_client: budget.per_client(&self.per_client),
+            processors: Some(budget.processors),
+            shutdown_timeout_ms: self.shutdown_timeout_ms,
+            store_files: budget.open_files.saturating_add(thread_files),
+            title: match self.name.as_str() {
+                "" => "node".to_string(),
+                name => format!("node {name}"),
+            },
+            advertised: [&advertise.inside, &advertise.outside, &advertise.internal],
+        }
+    }
+}
 
 pub async fn manager(args: ServerArgs<ManagerConfig>) -> CommandResult {
     serve(args, manager::run).await
@@ -203,13 +180,13 @@ where
         return Ok(Exit::Done);
     };
     restrict_umask();
-    let listen = config.listen();
+    let common = config.role();
+    let (listen, processors) = (common.listen, common.processors);
     warn_if_insecure(
-        config.tls(),
+        common.tls,
         [&listen.public, &listen.internal, &listen.admin],
     );
-    let limit = Duration::from_millis(config.shutdown_timeout_ms());
-    let processors = config.budget().map(|it| it.processors);
+    let limit = Duration::from_millis(common.shutdown_timeout_ms);
     let running = |stop| start(config, role, stop, port_base == Some(0), &server.log);
     server.run(limit, processors, running).await
 }
@@ -324,18 +301,15 @@ where
     F: FnOnce(C, Process) -> R,
     R: Future<Output = Result<(), RoleError>>,
 {
-    let transport = load_transport(config.tls(), config.audit(), config.hosts())?;
+    let common = config.role();
+    let transport = load_transport(common.tls, common.audit, config.hosts())?;
     transport.expect_tables(Duration::ZERO);
-    let listeners = Listeners::bind(config.listen()).await?;
+    let listeners = Listeners::bind(common.listen).await?;
     let bound = listeners.bound()?;
     log_ports(C::ROLE, &bound, print_ports);
-    let per_client = match config.budget() {
-        Some(budget) => budget.per_client(config.per_client()),
-        None => config.per_client().clone(),
-    };
-    let store_files = config.store_files() as usize;
-    let ports = Ports::new(C::ROLE, transport, per_client, store_files, log);
-    let about = about(&config, &bound, &ports.transport);
+    let about = about(&common, &bound, &transport);
+    let store_files = common.store_files as usize;
+    let ports = Ports::new(C::ROLE, transport, common.per_client, store_files, log);
     let stop_admin = ports.serve_admin(listeners.admin, about).await?;
     let connections_max = ports.connections_max;
     let public = ports.listen_public(listeners.public);
@@ -354,19 +328,19 @@ where
 }
 
 /// Describes this process for the web page, which queries the cluster through the process's own public port.
-fn about<C: RoleConfig>(config: &C, bound: &BoundAddrs, transport: &Transport) -> About {
+fn about(role: &Role<'_>, bound: &BoundAddrs, transport: &Transport) -> About {
     let mut own = bound.public;
     match own.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => own.set_ip(Ipv4Addr::LOCALHOST.into()),
         IpAddr::V6(ip) if ip.is_unspecified() => own.set_ip(Ipv6Addr::LOCALHOST.into()),
         _ => {}
     }
-    let advertised = config.advertised();
+    let advertised = role.advertised;
     let endpoints = [own.to_string(), advertised[0].to_string()];
-    let listen = [config.listen().admin.as_str()];
+    let listen = [role.listen.admin.as_str()];
     let names = advertised.into_iter().chain(listen);
     About {
-        process: config.title(),
+        process: role.title.clone(),
         endpoints: endpoints
             .into_iter()
             .filter(|address| !address.is_empty())
@@ -494,7 +468,7 @@ fn exit_result(result: Result<(), RoleError>, role: &str) -> CommandResult {
                 // Status 4 means that the server was removed from the cluster.
                 RoleError::Removed(_) => Exit::ConditionNotMet,
             };
-            debug_assert_eq!(exit as u8, error.exit_status());
+            assert_eq!(exit as u8, error.exit_status());
             Err(CommandError::new(
                 exit,
                 super::exit::one_line(&error.to_string()),

@@ -76,9 +76,7 @@ async fn new(context: &Context) -> CommandResult {
 }
 
 async fn list(context: &Context, limit: u32, stale: bool) -> CommandResult {
-    let cluster = context.client.cluster();
-    let cluster = if stale { cluster.stale() } else { cluster };
-    let sessions = cluster.sessions(limit).await;
+    let sessions = context.cluster(stale).sessions(limit).await;
     let sessions = sessions.map_err(|error| CommandError::of("listing the sessions", &error))?;
     let id =
         |bytes: &[u8]| ClientId::from_slice(bytes).map_or("-".to_string(), |id| id.to_string());
@@ -124,13 +122,6 @@ async fn close(context: &Context, id: ClientId) -> CommandResult {
     let closed = context.client.cluster().close_session(id).await;
     let closed =
         closed.map_err(|error| CommandError::of(format!("closing session {id}"), &error))?;
-    let document =
-        json!({ "client_id": id.to_string(), "closed": true, "revision": closed.revision });
-    context.output.print_done(&document, || {
-        Rows::facts([
-            ("closed", id.to_string()),
-            ("revision", closed.revision.to_string()),
-        ])
-    });
-    Ok(Exit::Done)
+    let document = json!({ "client_id": id.to_string(), "closed": true });
+    context.print_change(document, "closed", id, closed.revision)
 }

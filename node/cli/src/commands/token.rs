@@ -6,9 +6,9 @@
 use super::bytes::to_text;
 use super::client::{ClientFlags, Context};
 use super::exit::{CommandError, CommandResult, Exit};
-use super::grant::failed;
+use super::grant::{failed, with_change};
 use super::output::{Rows, note};
-use super::show_grants::{behind_json, warn_after_change};
+use super::show_grants::warn_after_change;
 use clap::Subcommand;
 use serde_json::{Value, json};
 use std::fs::OpenOptions;
@@ -108,14 +108,8 @@ async fn create(context: &Context, name: &str, days: u32, file: Option<&Path>) -
             CommandError::new(Exit::Failed, what, error.to_string(), todo)
         })?;
     }
-    let mut document = json!({
-        "id": token.id(),
-        "name": name,
-        "until": date(until),
-        "revision": created.revision,
-        "on": created.on,
-        "behind": behind_json(&created),
-    });
+    let document = json!({ "id": token.id(), "name": name, "until": date(until) });
+    let mut document = with_change(document, &created);
     match file {
         Some(path) => document["file"] = json!(path.display().to_string()),
         None => document["token"] = json!(token.text()),
@@ -140,9 +134,7 @@ async fn create(context: &Context, name: &str, days: u32, file: Option<&Path>) -
 }
 
 async fn list(context: &Context, stale: bool) -> CommandResult {
-    let cluster = context.client.cluster();
-    let cluster = if stale { cluster.stale() } else { cluster };
-    let listed = cluster.tokens().await;
+    let listed = context.cluster(stale).tokens().await;
     let listed = listed.map_err(|error| failed("listing the tokens", &error))?;
     let now = clock::unix_ms();
     let mut rows = Rows::new(["ID", "NAME", "UNTIL", "STATE"]);
@@ -164,13 +156,7 @@ async fn list(context: &Context, stale: bool) -> CommandResult {
 async fn revoke(context: &Context, id: &str) -> CommandResult {
     let revoked = context.client.cluster().revoke_token(id).await;
     let revoked = revoked.map_err(|error| failed(&format!("revoking token {id}"), &error))?;
-    let document = json!({
-        "id": id,
-        "revoked": true,
-        "revision": revoked.revision,
-        "on": revoked.on,
-        "behind": behind_json(&revoked),
-    });
+    let document = with_change(json!({ "id": id, "revoked": true }), &revoked);
     context
         .output
         .print_done(&document, || Rows::facts([("revoked", id.to_string())]));

@@ -175,10 +175,9 @@ pub async fn send(
     flags: &WriteFlags,
     what: &str,
 ) -> CommandResult {
-    match send_traced(context, write, flags).await {
-        Ok(written) => print_outcome(context.output, &written),
-        Err(error) => Err(failed(context.output, what, &error)),
-    }
+    let written = send_traced(context, write, flags).await;
+    let written = written.map_err(|error| failed(context.output, what, &error))?;
+    print_outcome(context.output, &written)
 }
 
 /// Like [`send`], with the result of every operation in the table. `ops` are as for [`print_results`].
@@ -189,10 +188,8 @@ pub async fn send_all(
     what: &str,
     ops: &[v1::Op],
 ) -> CommandResult {
-    let written = match send_traced(context, write, flags).await {
-        Ok(written) => written,
-        Err(error) => return Err(failed(context.output, what, &error)),
-    };
+    let written = send_traced(context, write, flags).await;
+    let written = written.map_err(|error| failed(context.output, what, &error))?;
     print_results(context.output, &written, ops)
 }
 

@@ -2,7 +2,6 @@
 //! resubmitted automatically, and the conflicts, which an operator has to decide.
 
 use super::Page;
-use super::cache::Gatherer;
 use super::frame::{Tab, gathered, render};
 use super::guard::Visitor;
 use super::html::{UrlEncoded, command_in, count, counted, data, timestamp};
@@ -11,14 +10,13 @@ use axum::response::Response;
 use futures::StreamExt;
 use maud::{Markup, html};
 use serde::Deserialize;
-use std::sync::Arc;
 use std::time::Duration;
 use understudy_client::v1::{ListConflictsRequest, ListOrphansResponse};
 use understudy_client::{Client, ConflictId, ConflictsPage, Error};
 use understudy_runtime::access::{NeedsRights, Principal};
 
 /// The interval is long because a refresh queries every node for each namespace.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 const NAMESPACES_MAX: usize = 100;
 const CONCURRENT_REQUESTS: usize = 8;
 /// The limits per namespace.
@@ -37,14 +35,7 @@ struct Listing {
     orphans: Option<ListOrphansResponse>,
 }
 
-pub(super) fn gatherer(client: Client) -> Arc<Gatherer<OpenConflicts>> {
-    Gatherer::new(REFRESH_INTERVAL, move || {
-        let client = client.clone();
-        Box::pin(async move { gather(&client).await.map_err(|error| error.to_string()) })
-    })
-}
-
-async fn gather(client: &Client) -> Result<OpenConflicts, Error> {
+pub(super) async fn gather(client: Client) -> Result<OpenConflicts, Error> {
     let cluster = client.cluster();
     let (status, namespaces) = tokio::join!(cluster.status(), cluster.namespaces());
     // Orphans are not requested if the status says that there are none.

@@ -1,7 +1,7 @@
 //! Fetches the cluster's state with this process's client: the same data as `understudy cluster status`, `nodes`, `shards` and
 //! `failovers` print.
 
-use super::cache::{Gatherer, Latest};
+use super::cache::Latest;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use understudy_runtime::clock;
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// The timeout of that stale read. A manager that is up responds at once.
 const STALE_READ_TIMEOUT: Duration = Duration::from_secs(1);
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The cluster's state, as one refresh fetched it.
 pub(super) struct Facts {
@@ -32,14 +32,7 @@ pub(super) struct Facts {
     names: BTreeMap<u64, String>,
 }
 
-pub(super) fn gatherer(client: Client) -> Arc<Gatherer<Facts>> {
-    Gatherer::new(REFRESH_INTERVAL, move || {
-        let client = client.clone();
-        Box::pin(async move { gather(&client).await })
-    })
-}
-
-async fn gather(client: &Client) -> Result<Facts, String> {
+pub(super) async fn gather(client: Client) -> Result<Facts, String> {
     let (cluster, status, unconfirmed) = status(client.cluster()).await?;
     let (nodes, shards, failovers) = tokio::join!(
         cluster.nodes(),

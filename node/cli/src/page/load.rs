@@ -4,7 +4,6 @@
 //! agree.
 
 use super::Page;
-use super::cache::Gatherer;
 use super::chart::{Chart, Line};
 use super::frame::{Tab, gathered, render};
 use super::guard::Visitor;
@@ -14,14 +13,13 @@ use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 use understudy_client::Client;
 use understudy_client::v1::LoadSample;
 use understudy_proto::limits::{LOAD_SAMPLE_MS, LOAD_SAMPLES_KEPT};
 use understudy_protocol::histogram::Histogram;
 
-const REFRESH_INTERVAL: Duration = Duration::from_millis(LOAD_SAMPLE_MS / 2);
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_millis(LOAD_SAMPLE_MS / 2);
 const SAMPLES_PER_MINUTE: usize = (60_000 / LOAD_SAMPLE_MS) as usize;
 /// The maximum number of silent nodes that the warning names.
 const NAMED_MAX: usize = 10;
@@ -42,18 +40,11 @@ struct Sample {
     lag_ms: u64,
 }
 
-pub(super) fn gatherer(client: Client) -> Arc<Gatherer<Load>> {
-    Gatherer::new(REFRESH_INTERVAL, move || {
-        let client = client.clone();
-        Box::pin(async move { gather(&client).await })
-    })
-}
-
-async fn gather(client: &Client) -> Result<Load, String> {
+pub(super) async fn gather(client: Client) -> Result<Load, String> {
     // A stale list keeps the charts working while the managers have no majority.
     let nodes = client.cluster().stale().nodes().await;
     let nodes = nodes.map_err(|error| error.to_string())?.nodes;
-    let histories = query_nodes(client, &nodes, |cluster, address| async move {
+    let histories = query_nodes(&client, &nodes, |cluster, address| async move {
         cluster.load_history(&address).await
     });
     let histories: BTreeMap<_, _> = histories.await.into_iter().collect();

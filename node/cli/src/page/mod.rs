@@ -34,6 +34,7 @@ use axum::routing::{get, post};
 use cache::Gatherer;
 use conflicts::OpenConflicts;
 use facts::Facts;
+use futures::TryFutureExt;
 use load::Load;
 use login::Logins;
 use request::RequestSigner;
@@ -118,10 +119,14 @@ impl Page {
                 let client = Client::connect_with(&about.endpoints, settings).await;
                 let client = client.map_err(|error| error.to_string())?;
                 Some(Cluster {
-                    facts: facts::gatherer(client.clone()),
-                    load: load::gatherer(client.clone()),
-                    conflicts: conflicts::gatherer(client.clone()),
-                    subscribers: subscribers::gatherer(client.clone()),
+                    facts: gatherer(&client, facts::REFRESH_INTERVAL, facts::gather),
+                    load: gatherer(&client, load::REFRESH_INTERVAL, load::gather),
+                    conflicts: gatherer(&client, conflicts::REFRESH_INTERVAL, conflicts::gather),
+                    subscribers: gatherer(
+                        &client,
+                        subscribers::REFRESH_INTERVAL,
+                        subscribers::gather,
+                    ),
                     client,
                 })
             }
@@ -171,4 +176,21 @@ impl Page {
             None => cache::Latest::unknown(NO_ENDPOINT),
         }
     }
+}
+
+/// Returns a cache of the results of `gather`.
+fn gatherer<T, E, F>(
+    client: &Client,
+    interval: Duration,
+    gather: fn(Client) -> F,
+) -> Arc<Gatherer<T>>
+where
+    T: Send + Sync + 'static,
+    E: ToString + 'static,
+    F: Future<Output = Result<T, E>> + Send + 'static,
+{
+    let client = client.clone();
+    Gatherer::new(interval, move || {
+        Box::pin(gather(client.clone()).map_err(|error| error.to_string()))
+    })
 }

@@ -5,7 +5,6 @@
 //! that wait for their consent.
 
 use super::Page;
-use super::cache::Gatherer;
 use super::frame::{Tab, gathered, render};
 use super::guard::Visitor;
 use super::html::{command_in, count, counted, data};
@@ -30,7 +29,7 @@ use understudy_proto::limits::SUBSCRIBERS_MAX;
 use understudy_runtime::access::{NeedsRights, Principal};
 
 /// The interval is long because a refresh queries every replica of each distribution.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 const DISTRIBUTIONS_MAX: usize = 100;
 const CONCURRENT_REQUESTS: usize = 4;
 /// The limit per distribution.
@@ -101,14 +100,7 @@ impl SubscriberStatus {
     }
 }
 
-pub(super) fn gatherer(client: Client) -> Arc<Gatherer<Distributions>> {
-    Gatherer::new(REFRESH_INTERVAL, move || {
-        let client = client.clone();
-        Box::pin(async move { gather(&client).await.map_err(|error| error.to_string()) })
-    })
-}
-
-async fn gather(client: &Client) -> Result<Distributions, Error> {
+pub(super) async fn gather(client: Client) -> Result<Distributions, Error> {
     let cluster = client.cluster();
     let (namespaces, nodes) = tokio::join!(cluster.namespaces(), cluster.nodes());
     // If the node list is unavailable, nodes are shown by id.
