@@ -9,7 +9,7 @@ use futures::stream::{StreamExt, TryStreamExt, iter};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use understudy_client::Settings;
-use understudy_devcluster::measure::http::Connections;
+use understudy_devcluster::http::Connections;
 
 const NAMESPACE: &str = "shop";
 
@@ -100,7 +100,7 @@ impl HttpPayer {
         let head = format!(
             "POST /v1/{NAMESPACE}/transactions HTTP/1.1\r\nIdempotency-Key: {idempotency_key}"
         );
-        let paid: Paid = serde_json::from_slice(&self.node.send(&head, body).await?)?;
+        let paid: Paid = serde_json::from_str(&self.node.send(&head, body).await?)?;
         ensure!(
             paid.duplicate || paid.copies_durable == NODES - 1,
             "a payment was acknowledged with only {} secondaries",

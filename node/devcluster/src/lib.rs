@@ -3,6 +3,7 @@
 #[cfg(feature = "bench")]
 pub mod bench;
 pub mod demo;
+pub mod http;
 pub mod local_cluster;
 pub mod measure;
 pub mod parent_exit;

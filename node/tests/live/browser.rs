@@ -8,13 +8,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::{Value, json};
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use understudy_devcluster::http::{self, JSON};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The key under which WebDriver returns an element reference.
@@ -30,13 +29,8 @@ pub struct Browser {
 /// Deleting the session ends the browser, which would otherwise outlive its driver.
 impl Drop for Browser {
     fn drop(&mut self) {
-        let request = format!(
-            "DELETE /session/{} HTTP/1.1\r\nHost: 127.0.0.1:{}\r\nContent-Length: 0\r\n\r\n",
-            self.session, self.port
-        );
-        if let Ok(mut stream) = std::net::TcpStream::connect(("127.0.0.1", self.port)) {
-            let _ = stream.set_read_timeout(Some(Duration::from_secs(10)));
-            let _ = stream.write_all(request.as_bytes());
+        let head = format!("DELETE /session/{} HTTP/1.1", self.session);
+        if let Ok(mut stream) = http::open_blocking(self.port, &head, "") {
             let _ = stream.read(&mut [0; 64]);
         }
         let _ = kill_process(Pid::from_child(&self.driver), Signal::TERM);
@@ -99,30 +93,12 @@ impl Browser {
             "GET" => String::new(),
             _ => body.to_string(),
         };
-        let request = format!(
-            "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1:{}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-            self.port,
-            body.len()
-        );
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).await.unwrap();
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut text = Vec::new();
-        let response = loop {
-            let read = stream.read_buf(&mut text).await.unwrap();
-            let shown = String::from_utf8_lossy(&text).into_owned();
-            let (head, body) = shown.split_once("\r\n\r\n").unwrap_or((&shown, ""));
-            let length = head.lines().find_map(|line| {
-                let (name, value) = line.split_once(':')?;
-                name.eq_ignore_ascii_case("content-length")
-                    .then(|| value.trim().parse::<usize>().ok())?
-            });
-            if read == 0 || length.is_some_and(|length| body.len() >= length) {
-                break body.to_string();
-            }
-        };
-        let response: Value =
-            serde_json::from_str(&response).unwrap_or_else(|_| panic!("{path}: {response}"));
-        let value = response["value"].clone();
+        let head = format!("{method} {path} HTTP/1.1\r\n{JSON}");
+        let response = http::send(("127.0.0.1", self.port), &head, &body)
+            .await
+            .unwrap();
+        assert!(response.json().is_object(), "{path}: {response:?}");
+        let value = response.json()["value"].take();
         assert!(value.get("error").is_none(), "{path} {body}: {value}");
         value
     }

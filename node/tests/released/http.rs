@@ -8,10 +8,8 @@ use crate::facts::{self, Facts};
 use crate::script::{Script, settle};
 use crate::{cluster, json, openapi};
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
-use std::time::Duration;
+use understudy_devcluster::http::{self, Response};
 
 /// Routes whose paths are computed, and parameters of routes that `openapi.json` does not describe.
 const PROBES: [&str; 7] = [
@@ -112,20 +110,8 @@ fn api_facts(port: u16) -> Facts {
 
 /// Returns the status and the body. A placeholder such as `{key}` is sent as `key`.
 fn request(port: u16, method: &str, path: &str, body: &str) -> (u16, String) {
-    let (path, length) = (path.replace(['{', '*', '}'], ""), body.len());
-    let request = format!(
-        "{method} {path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}"
-    );
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    stream
-        .set_read_timeout(Some(Duration::from_secs(60)))
-        .unwrap();
-    stream.write_all(request.as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).expect(&request);
-    let (head, body) = response.split_once("\r\n\r\n").expect(&request);
-    (
-        head.split(' ').nth(1).unwrap().parse().unwrap(),
-        body.to_string(),
-    )
+    let head = format!("{method} {} HTTP/1.0", path.replace(['{', '*', '}'], ""));
+    let response = http::open_blocking(port, &head, body).and_then(Response::read_blocking);
+    let response = response.expect(&head);
+    (response.status, response.body)
 }

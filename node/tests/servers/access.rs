@@ -370,8 +370,8 @@ async fn before_its_tables_arrive_a_process_admits_callers_by_certificate_role()
 
 /// Returns the port's HTTP/1.1 response to a browser or probe that sends this `Host` header.
 async fn http_get(port: &Port, path: &str, host: &str) -> String {
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    exchange(port.address, &request).await
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}");
+    exchange(port.address, &request, "").await
 }
 
 #[tokio::test]

@@ -7,13 +7,12 @@ use futures::future::{LocalBoxFuture, join_all};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use understudy_client::v1::NamespacePolicy;
 use understudy_client::{
     Class, Client, ClusterId, Error, Namespace, ReadLevel, Settings, Subscription, Transport, v1,
 };
+use understudy_devcluster::http::{self, JSON, Response};
 use understudy_managers::manager;
 use understudy_runtime::config::{ManagerConfig, NodeConfig};
 use understudy_runtime::process::{BoundAddrs, RoleError, Stopper};
@@ -125,20 +124,11 @@ async fn failure_with<T>(text: &str, call: impl AsyncFn() -> Result<T, Error>) -
     }
 }
 
-/// Returns the whole response to a PUT with these extra header lines.
-async fn http_put(node: SocketAddr, key: &str, headers: &str) -> String {
+/// Returns the response to a PUT with these extra header lines.
+async fn http_put(node: SocketAddr, key: &str, headers: &str) -> Response {
     let body = r#"{"value": "over HTTP"}"#;
-    let request = format!(
-        "PUT /v1/shop/objects/{key}?deadline_ms=300 HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
-         Content-Type: application/json\r\nContent-Length: {}\r\n{headers}\r\n{body}",
-        body.len()
-    );
-    let mut stream = TcpStream::connect(node).await.unwrap();
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut response = Vec::new();
-    // A server that does not read the body may reset the connection after its response.
-    let _ = stream.read_to_end(&mut response).await;
-    String::from_utf8(response).unwrap()
+    let head = format!("PUT /v1/shop/objects/{key}?deadline_ms=300 HTTP/1.1\r\n{headers}{JSON}");
+    http::send(node, &head, body).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,7 +164,7 @@ async fn requests_never_run_at_another_cluster_or_node_that_has_taken_over_an_ad
             // Each node forwards the keys of the other one.
             let forwarded = KEYS.map(|key| http_put(first, key, ""));
             let responses = join_all(forwarded).await;
-            let is_refused = |response: &String| !response.starts_with("HTTP/1.1 200");
+            let is_refused = |response: &Response| response.status != 200;
             assert!(responses.iter().any(is_refused), "{responses:?}");
             theirs.assert_unchanged(&their_shop).await;
 
@@ -231,16 +221,17 @@ async fn a_pinned_id_selects_the_cluster(id: ClusterId, ours: &Cluster, theirs: 
 
 async fn a_header_pins_the_cluster_over_http(id: ClusterId, ours: SocketAddr, theirs: SocketAddr) {
     let header = format!("understudy-cluster-id: {id}\r\n");
-    let mut response = String::new();
-    while !response.starts_with("HTTP/1.1 200") {
-        response = http_put(ours, "a", &header).await;
-        assert!(response.contains(&header), "{response}");
+    let mut status = 0;
+    while status != 200 {
+        let response = http_put(ours, "a", &header).await;
+        assert!(response.head.contains(header.trim_end()), "{response:?}");
+        status = response.status;
     }
     let response = http_put(theirs, "a", &header).await;
-    assert!(response.starts_with("HTTP/1.1 421"), "{response}");
-    assert!(response.contains(r#""applied":"no""#), "{response}");
+    assert_eq!(response.status, 421, "{response:?}");
+    assert_eq!(response.json()["applied"], "no", "{response:?}");
     let response = http_put(theirs, "a", "understudy-cluster-id: production\r\n").await;
-    assert!(response.starts_with("HTTP/1.1 400"), "{response}");
+    assert_eq!(response.status, 400, "{response:?}");
 }
 
 async fn a_subscriber_follows_only_the_cluster_of_its_cache(

@@ -1,11 +1,11 @@
 //! An error that ends the retries says `applied = no` only if no earlier attempt under the request id can have run.
 
-use crate::nodes::{client, create, exchange, run};
-use serde_json::Value;
+use crate::nodes::{client, create, run};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use understudy_client::v1::NamespacePolicy;
 use understudy_client::{Class, ClientId, Error, RequestId, Sequence};
+use understudy_devcluster::http;
 use understudy_proto::limits::SESSION_HORIZON_MS;
 use understudy_runtime::clock;
 
@@ -13,13 +13,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reason and `applied` of an HTTP write that fails. Retries while the node is unavailable.
 async fn http_error(node: &str, path: &str) -> String {
-    let request = format!("DELETE {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+    let request = format!("DELETE {path} HTTP/1.1");
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let response = exchange(node, &request).await;
-        if !response.starts_with("HTTP/1.1 50") || Instant::now() >= deadline {
-            let (_, body) = response.split_once("\r\n\r\n").unwrap();
-            let error: Value = serde_json::from_str(body).unwrap();
+        let response = http::send(node, &request, "").await.unwrap();
+        if response.status < 500 || Instant::now() >= deadline {
+            let error = response.json();
             return format!("{} {}", error["reason"], error["applied"]).replace('"', "");
         }
         sleep(Duration::from_millis(50)).await;

@@ -4,10 +4,11 @@ use crate::nodes::{client, create, exchange, policy, run};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use understudy_client::RequestId;
+use understudy_devcluster::http::{self, JSON};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SHARDS: u32 = 4;
@@ -24,18 +25,12 @@ struct Response {
 
 async fn call(node: &str, method: &str, path: &str, headers: &[&str], body: &str) -> Response {
     let headers: String = headers.iter().flat_map(|line| [*line, "\r\n"]).collect();
-    let request = format!(
-        "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
-         Content-Type: application/json\r\nContent-Length: {}\r\n{headers}\r\n{body}",
-        body.len()
-    );
-    let response = exchange(node, &request).await;
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    let etag = head.lines().find_map(|line| line.strip_prefix("etag: "));
+    let head = format!("{method} {path} HTTP/1.1\r\n{headers}{JSON}");
+    let response = http::Response::parse(&exchange(node, &head, body).await).unwrap();
     Response {
-        status: head.split(' ').nth(1).unwrap().parse().unwrap(),
-        etag: etag.map(str::to_string),
-        body: serde_json::from_str(body).unwrap_or_default(),
+        status: response.status,
+        etag: response.header("etag").map(str::to_string),
+        body: response.json(),
     }
 }
 
@@ -107,11 +102,8 @@ struct Watch(Lines<BufReader<TcpStream>>);
 
 impl Watch {
     async fn open(node: &str, headers: &str) -> Watch {
-        let request =
-            format!("GET /v1/shop/watch?prefix=w HTTP/1.0\r\nHost: localhost\r\n{headers}\r\n");
-        let mut stream = TcpStream::connect(node).await.unwrap();
-        stream.write_all(request.as_bytes()).await.unwrap();
-        Watch(BufReader::new(stream).lines())
+        let head = format!("GET /v1/shop/watch?prefix=w HTTP/1.0\r\n{headers}");
+        Watch(http::open(node, &head, "").await.unwrap().lines())
     }
 
     /// Returns the value of the next header or event field with this name.

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, ToSocketAddrs};
+use tokio::io::AsyncReadExt;
+use tokio::net::ToSocketAddrs;
 use understudy_client::v1::NamespacePolicy;
 use understudy_client::{Client, Namespace, Settings};
+use understudy_devcluster::http;
 use understudy_managers::manager;
 use understudy_proto::v1::ReadRequest;
 use understudy_proto::v1::objects_client::ObjectsClient;
@@ -189,10 +190,9 @@ pub async fn wait_until_routed(nodes: &[String], namespace: &str) {
     }
 }
 
-/// Sends a raw HTTP request, and returns the whole response.
-pub async fn exchange(address: impl ToSocketAddrs, request: &str) -> String {
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(request.as_bytes()).await.unwrap();
+/// Sends an HTTP request, and returns all text until the server closes the connection.
+pub async fn exchange(address: impl ToSocketAddrs, head: &str, body: &str) -> String {
+    let mut stream = http::open(address, head, body).await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
     response

@@ -10,6 +10,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use understudy_client::Namespace;
+use understudy_devcluster::http::JSON;
 use understudy_managers::manager;
 use understudy_proto::v1::NamespacePolicy;
 use understudy_runtime::config::{NodeAdvertise, NodeConfig};
@@ -65,12 +66,8 @@ async fn forward_responses(
 /// Sends one payment, without a retry. Returns the raw HTTP response.
 async fn pay(node: &str, account: usize) -> String {
     let body = format!(r#"{{"ops": [{{"op": "add", "key": "{account}", "delta": 1}}]}}"#);
-    let length = body.len();
-    let request = format!(
-        "POST /v1/pay/transactions?deadline_ms=60000 HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
-         Connection: close\r\nContent-Length: {length}\r\n\r\n{body}"
-    );
-    exchange(node, &request).await
+    let head = format!("POST /v1/pay/transactions?deadline_ms=60000 HTTP/1.1\r\n{JSON}");
+    exchange(node, &head, &body).await
 }
 
 async fn balance(pay: &Namespace, account: usize) -> i64 {

@@ -1,9 +1,9 @@
 //! A minimal HTTP GET to an admin port, as a probe or a scraper sends it.
 
+use crate::http::send_over;
 use std::io;
 use std::net::Ipv4Addr;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use understudy_runtime::tls::Tls;
@@ -32,26 +32,14 @@ async fn get_within(
     port: u16,
     path: &str,
 ) -> io::Result<(u16, String)> {
+    let head = format!("GET {path} HTTP/1.1");
     let response = timeout(limit, async {
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
         match tls {
-            None => get(stream, path).await,
-            Some(tls) => get(tls.connect("127.0.0.1", stream).await?, path).await,
+            None => send_over(stream, &head, "").await,
+            Some(tls) => send_over(tls.connect("127.0.0.1", stream).await?, &head, "").await,
         }
     });
-    let text = response
-        .await
-        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-    let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
-    let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let status = status.ok_or_else(|| io::Error::other("the response is not HTTP"))?;
-    Ok((status, body.to_string()))
-}
-
-async fn get(mut stream: impl AsyncRead + AsyncWrite + Unpin, path: &str) -> io::Result<String> {
-    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut text = Vec::new();
-    stream.read_to_end(&mut text).await?;
-    Ok(String::from_utf8_lossy(&text).into_owned())
+    let response = response.await.map_err(|_| io::ErrorKind::TimedOut)??;
+    Ok((response.status, response.body))
 }

@@ -1,10 +1,9 @@
 //! Scrapes the Prometheus metrics of servers on loopback, both Understudy's and etcd's.
 
+use crate::http::{self, Response};
 use anyhow::{Context, ensure};
 use std::net::Ipv4Addr;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 /// The timeout of one request. It is generous, because the servers are under full load.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,20 +23,13 @@ pub async fn scrape<const N: usize>(ports: &[u16], names: [&str; N]) -> anyhow::
 
 /// Returns the body of a response with status 200. The request uses HTTP/1.0, so that etcd does not chunk the body.
 pub async fn get(port: u16, path: &str) -> anyhow::Result<String> {
-    let exchange = async {
-        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
-        let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await?;
-        anyhow::Ok(response)
-    };
-    let response = tokio::time::timeout(TIMEOUT, exchange).await;
-    let response = response.with_context(|| format!("GET {path} timed out"))??;
-    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
-    let status = head.split(' ').nth(1).unwrap_or("no status");
-    ensure!(status == "200", "GET {path}: {status}: {}", body.trim());
-    Ok(body.to_string())
+    let head = format!("GET {path} HTTP/1.0");
+    let response = http::send((Ipv4Addr::LOCALHOST, port), &head, "");
+    let response = tokio::time::timeout(TIMEOUT, response).await;
+    let Response { status, body, .. } =
+        response.with_context(|| format!("GET {path} timed out"))??;
+    ensure!(status == 200, "GET {path}: {status}: {}", body.trim());
+    Ok(body)
 }
 
 fn sum(text: &str, name: &str) -> Option<f64> {

@@ -4,7 +4,6 @@
 //! This module must not need RocksDB, because `understudy-jepsen` is built without it.
 
 pub mod echo;
-pub mod http;
 pub mod load;
 pub mod metrics;
 pub mod procfs;

@@ -2,7 +2,7 @@
 
 use super::load::OBJECTS;
 use super::{Load, Processors, SITES, Sample, Traffic};
-use crate::measure::http::Connections;
+use crate::http::Connections;
 use crate::measure::load::{Latencies, Timing, Window, drive, micros_each};
 use crate::measure::procfs;
 use anyhow::{Context, ensure};

@@ -11,14 +11,15 @@ use crate::run_cli::ask;
 use crate::{cluster, serving};
 use bytes::Bytes;
 use serde_json::{Value, json};
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
+use std::io::{BufRead, BufReader};
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::transport::Channel;
+use understudy_devcluster::http::{self, JSON, Response};
 use understudy_devcluster::local_cluster::LocalCluster;
 use understudy_proto::RequestId;
 use understudy_proto::failure::{Applied, Failure, Reason};
@@ -95,10 +96,12 @@ fn fates(of_payee: &str, of_payer: &str) -> Value {
     json!([{"shard": PAYEE_SHARD, "fate": of_payee}, {"shard": PAYER_SHARD, "fate": of_payer}])
 }
 
-fn body_of(mut stream: TcpStream) -> Value {
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+fn body_of(stream: TcpStream) -> Value {
+    Response::read_blocking(stream)
+        .unwrap()
+        .body
+        .parse()
+        .unwrap()
 }
 
 struct Bank {
@@ -164,11 +167,7 @@ impl Bank {
 
     fn send(&self, node: &str, head: &str, body: &str) -> TcpStream {
         let port = self.cluster.member(node).unwrap().ports.public;
-        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let request = format!("{head}\r\nHost: localhost\r\nConnection: close\r\n\r\n{body}");
-        stream.write_all(request.as_bytes()).unwrap();
-        stream
+        http::open_blocking(port, &format!("{head}\r\n{JSON}"), body).unwrap()
     }
 
     /// Sends a transfer over HTTP, on condition that the payer can afford it.
@@ -180,13 +179,9 @@ impl Bank {
                 {"op": "add", "key": payer(), "delta": -amount},
             ],
         });
-        let body = body.to_string();
-        let head = format!(
-            "POST /v1/bank/transactions HTTP/1.1\r\nIdempotency-Key: {idempotency_key}\r\n\
-             Content-Type: application/json\r\nContent-Length: {}",
-            body.len()
-        );
-        body_of(self.send(node, &head, &body))
+        let head =
+            format!("POST /v1/bank/transactions HTTP/1.1\r\nIdempotency-Key: {idempotency_key}");
+        body_of(self.send(node, &head, &body.to_string()))
     }
 }
 

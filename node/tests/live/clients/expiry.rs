@@ -5,10 +5,11 @@
 use crate::polling::{Polling, pause};
 use crate::serving;
 use serde_json::{Value, json};
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
+use std::io::{BufRead, BufReader};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 use understudy_client::Subscription;
+use understudy_devcluster::http::{self, JSON, Response};
 use understudy_devcluster::local_cluster::LocalCluster;
 use understudy_proto::v1::namespace_policy::Mode;
 use understudy_proto::v1::objects_client::ObjectsClient;
@@ -43,30 +44,20 @@ impl Http {
         } else {
             body.to_string()
         };
-        let (namespace, length) = (self.namespace, body.len());
-        let request = format!(
-            "{method} /v1/{namespace}/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\
-             Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
-        );
-        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        stream.write_all(request.as_bytes()).unwrap();
-        stream
+        let namespace = self.namespace;
+        let head = format!("{method} /v1/{namespace}/{path} HTTP/1.1\r\n{headers}{JSON}");
+        http::open_blocking(self.port, &head, &body).unwrap()
     }
 
     /// Returns the response. Retries while the cluster is unavailable.
     fn request(&self, call: &str, headers: &str, body: Value) -> Reply {
         let began = Instant::now();
         loop {
-            let mut text = String::new();
-            self.send(call, headers, &body)
-                .read_to_string(&mut text)
-                .unwrap();
-            println!("{call}: {text}");
-            let (head, body) = text.split_once("\r\n\r\n").unwrap();
-            let status = head.split(' ').nth(1).unwrap().parse().unwrap();
+            let response = Response::read_blocking(self.send(call, headers, &body)).unwrap();
+            println!("{call}: {response:?}");
+            let status = response.status;
             if !matches!(status, 503 | 504) || began.elapsed() > TIMEOUT {
-                let (head, body) = (head.to_string(), serde_json::from_str(body).unwrap());
+                let (head, body) = (response.head, response.body.parse().unwrap());
                 return Reply { status, head, body };
             }
             std::thread::sleep(Duration::from_millis(50));

@@ -4,9 +4,10 @@
 use crate::{cluster, serving};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
+use std::io::{BufRead, BufReader};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
+use understudy_devcluster::http::{self, JSON, Response};
 use understudy_devcluster::local_cluster::LocalCluster;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,23 +20,14 @@ struct Http<'a> {
 impl Http<'_> {
     fn send(&self, head: &str, body: &str) -> TcpStream {
         let port = self.cluster.member(self.node).unwrap().ports.public;
-        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let request = format!("{head}\r\nHost: localhost\r\nConnection: close\r\n\r\n{body}");
-        stream.write_all(request.as_bytes()).unwrap();
-        stream
+        http::open_blocking(port, head, body).unwrap()
     }
 
     /// Returns the status and the JSON body. Retries while the status is 503.
     fn request(&self, method: &str, path: &str, body: Option<Value>) -> (u16, Value) {
         let body = body.map(|body| body.to_string()).unwrap_or_default();
-        let about_body = match body.len() {
-            0 => String::new(),
-            length => {
-                format!("\r\nContent-Type: application/json\r\nContent-Length: {length}")
-            }
-        };
-        let head = format!("{method} {path} HTTP/1.1{about_body}");
+        let content_type = if body.is_empty() { "" } else { JSON };
+        let head = format!("{method} {path} HTTP/1.1\r\n{content_type}");
         let began = Instant::now();
         loop {
             let response = read_response(self.send(&head, &body));
@@ -48,12 +40,9 @@ impl Http<'_> {
     }
 }
 
-fn read_response(mut stream: TcpStream) -> (u16, Value) {
-    let mut text = String::new();
-    stream.read_to_string(&mut text).unwrap();
-    let (head, body) = text.split_once("\r\n\r\n").unwrap();
-    let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-    (status, serde_json::from_str(body).unwrap())
+fn read_response(stream: TcpStream) -> (u16, Value) {
+    let response = Response::read_blocking(stream).unwrap();
+    (response.status, response.body.parse().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,7 +133,7 @@ async fn a_socket_is_enough_to_use_the_store() {
     );
 
     // A web page could send this request to any host without a preflight.
-    let head = "POST /understudy.v1.Objects/Execute HTTP/1.1\r\nContent-Type: text/plain\r\nContent-Length: 5";
+    let head = "POST /understudy.v1.Objects/Execute HTTP/1.1\r\nContent-Type: text/plain";
     let (status, refused) = read_response(one.send(head, "\0\0\0\0\0"));
     assert_eq!((status, &refused["reason"]), (415, &json!("UNIMPLEMENTED")));
 

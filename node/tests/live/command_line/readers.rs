@@ -6,10 +6,10 @@ use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, PipeReader, PipeWriter, Read, Write, pipe};
-use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
+use understudy_devcluster::http::{self, Response};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -49,15 +49,11 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
 }
 
 fn is_live(admin: &str) -> bool {
-    let Ok(mut stream) = TcpStream::connect(admin) else {
-        return false;
-    };
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let request = b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-    let mut response = String::new();
-    stream.write_all(request).is_ok()
-        && stream.read_to_string(&mut response).is_ok()
-        && response.contains("200 OK")
+    let port = admin.rsplit(':').next().unwrap().parse().unwrap();
+    let response = http::open_blocking(port, "GET /livez HTTP/1.1", "");
+    response
+        .and_then(Response::read_blocking)
+        .is_ok_and(|it| it.status == 200)
 }
 
 #[test]

@@ -4,22 +4,16 @@
 use crate::{cluster, run_cli};
 use rustix::process::Signal;
 use serde_json::Value;
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
+use understudy_devcluster::http::{self, Response};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Fetches the page directly, because it waits more than a second for a leader, which exceeds the timeout of
 /// `http_get`.
 fn page_at(port: u16) -> String {
-    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let request = b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-    stream.write_all(request).unwrap();
-    let mut page = Vec::new();
-    stream.read_to_end(&mut page).unwrap();
-    String::from_utf8_lossy(&page).into_owned()
+    let stream = http::open_blocking(port, "GET / HTTP/1.1", "").unwrap();
+    Response::read_blocking(stream).unwrap().body
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,20 +2,16 @@
 
 use super::*;
 use crate::cluster;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
+use understudy_devcluster::http;
 
 const LIMIT_MIB: u64 = 192;
 const WRITES: usize = 40;
 
 fn watch(port: u16, last_id: &str) -> BufReader<TcpStream> {
-    let mut connection = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    connection.set_read_timeout(Some(TIMEOUT)).unwrap();
-    write!(
-        connection,
-        "GET /v1/default/watch HTTP/1.0\r\nhost: localhost\r\nlast-event-id: {last_id}\r\n\r\n"
-    )
-    .unwrap();
+    let head = format!("GET /v1/default/watch HTTP/1.0\r\nlast-event-id: {last_id}");
+    let connection = http::open_blocking(port, &head, "").unwrap();
     connection.peek(&mut [0]).unwrap();
     BufReader::new(connection)
 }

@@ -3,24 +3,28 @@
 use super::calls::Caller;
 use super::{TIMEOUT, make, run_enabled, until};
 use crate::nodes::{client, exchange, run};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use understudy_client::v1::{NamespacePolicy, namespace_policy::Mode};
+use understudy_devcluster::http;
 
 const KEY: &str = r#"{"key":"YQ=="}"#;
 const WATCH: &str = r#"{"create_request":{"key":"YQ=="}}"#;
 const REQUIRE_LEADER: &str = "Grpc-Metadata-Hasleader: true\r\n";
 
+/// Sends no headers, not even `Host`, like the simplest health checkers.
 async fn get(node: &str, path: &str) -> String {
-    exchange(node, &format!("GET {path} HTTP/1.0\r\n\r\n")).await
+    let (request, mut response) = (format!("GET {path} HTTP/1.0\r\n\r\n"), String::new());
+    let mut stream = TcpStream::connect(node).await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 async fn post(node: &str, path: &str, headers: &str, body: &str) -> String {
-    let length = body.len();
-    let request =
-        format!("POST {path} HTTP/1.0\r\n{headers}content-length: {length}\r\n\r\n{body}");
-    timeout(TIMEOUT, exchange(node, &request)).await.unwrap()
+    let head = format!("POST {path} HTTP/1.0\r\n{headers}");
+    timeout(TIMEOUT, exchange(node, &head, body)).await.unwrap()
 }
 
 #[track_caller]
@@ -48,12 +52,8 @@ struct Duplex(BufReader<TcpStream>);
 
 impl Duplex {
     async fn open(node: &str, path: &str, headers: &str) -> Duplex {
-        let head = format!(
-            "POST {path} HTTP/1.1\r\nhost: {node}\r\n{headers}transfer-encoding: chunked\r\n\r\n"
-        );
-        let mut stream = TcpStream::connect(node).await.unwrap();
-        stream.write_all(head.as_bytes()).await.unwrap();
-        Duplex(BufReader::new(stream))
+        let head = format!("POST {path} HTTP/1.1\r\n{headers}transfer-encoding: chunked");
+        Duplex(http::open(node, &head, "").await.unwrap())
     }
 
     /// Sends each byte as a chunk of its own.

@@ -8,8 +8,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 use std::collections::HashMap;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
+use tokio::io::AsyncBufReadExt;
+use understudy_devcluster::http::{self, Response};
 
 const LEFT_OUT: [&str; 7] = [
     "header",
@@ -70,22 +70,12 @@ async fn post(server: &str, path: &str, token: &str, body: &str) -> (String, Val
         "" => String::new(),
         token => format!("authorization: {token}\r\n"),
     };
-    let length = body.len();
-    let request = format!(
-        "POST /v3/{path} HTTP/1.0\r\nhost: {server}\r\n{authorization}content-length: {length}\r\n\r\n{body}"
-    );
-    let mut connection = TcpStream::connect(server).await.unwrap();
-    connection.write_all(request.as_bytes()).await.unwrap();
-    let mut lines = BufReader::new(connection).lines();
-    let mut next = async || lines.next_line().await.unwrap().expect("a whole answer");
-    let status = next().await.split(' ').nth(1).unwrap().to_string();
-    while !next().await.is_empty() {}
-    let text = next().await;
-    let document = serde_json::from_str(&text);
-    (
-        status,
-        document.unwrap_or_else(|_| panic!("{path}: {text}")),
-    )
+    let head = format!("POST /v3/{path} HTTP/1.0\r\nHost: {server}\r\n{authorization}");
+    let mut stream = http::open(server, &head, body).await.unwrap();
+    let status = Response::read_head(&mut stream).await.unwrap().status;
+    let text = stream.lines().next_line().await.unwrap().expect(path);
+    let document = text.parse().unwrap_or_else(|_| panic!("{path}: {text}"));
+    (status.to_string(), document)
 }
 
 fn with_base64(body: &str) -> String {

@@ -4,10 +4,8 @@ use super::calls::Caller;
 use super::requests::{put, transaction};
 use super::watcher::Watcher;
 use super::{make, run_enabled};
-use crate::nodes::{client, policy, run_configured};
+use crate::nodes::{client, exchange, policy, run_configured};
 use prost::Message;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tonic::transport::Channel;
 use understudy_client::v1::{NamespacePolicy, namespace_policy::Mode};
 use understudy_etcd::messages::etcdserverpb as pb;
@@ -262,10 +260,7 @@ fn revision(event: &Event) -> i64 {
 }
 
 async fn records_read(address: &str) -> u64 {
-    let (mut connection, mut text) = (TcpStream::connect(address).await.unwrap(), String::new());
-    let request = format!("GET /metrics HTTP/1.0\r\nhost: {address}\r\n\r\n");
-    connection.write_all(request.as_bytes()).await.unwrap();
-    connection.read_to_string(&mut text).await.unwrap();
+    let text = exchange(address, "GET /metrics HTTP/1.0", "").await;
     let value = text
         .lines()
         .find_map(|line| line.strip_prefix("understudy_etcd_watch_records_read_total "));

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use understudy_devcluster::http::{self, JSON};
 
 /// Nodes identify a client by its address, and the marketplace uses 127.0.0.1.
 const SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
@@ -118,11 +119,7 @@ async fn send(node: &Host, target: &str, body: &str, buffer_bytes: u32) -> io::R
     socket.set_recv_buffer_size(buffer_bytes)?;
     socket.bind((SOURCE, 0).into())?;
     let mut stream = socket.connect((node.address, node.port).into()).await?;
-    let request = format!(
-        "{target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
-         Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
+    let request = http::request(&format!("{target} HTTP/1.1\r\n{JSON}"), body);
     stream.write_all(request.as_bytes()).await?;
     Ok(stream)
 }

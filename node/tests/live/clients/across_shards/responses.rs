@@ -27,10 +27,7 @@ pub fn a_lookup_during_a_transfer_reports_true_fates(bank: &Bank) {
     let body = json!({"ops": [add("race/a", 1), add("race/b", 7)]}).to_string();
     for round in 0..40 {
         let key = format!("race-{round}");
-        let head = format!(
-            "POST /v1/bank/transactions HTTP/1.1\r\nIdempotency-Key: {key}\r\nContent-Type: application/json\r\nContent-Length: {}",
-            body.len()
-        );
+        let head = format!("POST /v1/bank/transactions HTTP/1.1\r\nIdempotency-Key: {key}");
         let transfer = bank.send("node-1", &head, &body);
         std::thread::sleep(Duration::from_micros(200 * round));
         let parts = bank.fates(&key);
