@@ -44,21 +44,16 @@ class Understudy:
     """Three managers and three nodes. `understudy dev` starts a killed one again after three seconds."""
 
     def __init__(self, program, folder):
-        command = [program, "dev", "--etcd", "--managers=3", "--port-base=0", "--output=json", f"--data-dir={folder / 'understudy'}"]
+        command = [program, "dev", "--etcd", "--managers=3", "--port-base=0", "--control", f"--data-dir={folder / 'understudy'}"]
         with open(folder / "understudy.log", "w") as log:
-            self.dev = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
+            self.dev = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True)
         self.program = program
         self.nodes = []
 
     def wait(self):
-        printed = ""
-        for line in self.dev.stdout:
-            printed += line
-            with contextlib.suppress(json.JSONDecodeError):
-                members = json.loads(printed)["members"]
-                self.nodes = [member["endpoint"] for member in members if member["name"].startswith("node")]
-                return
-        raise RuntimeError("understudy dev ended")
+        if not (line := self.dev.stdout.readline()):
+            raise RuntimeError("understudy dev ended")
+        self.nodes = [member["endpoint"] for member in json.loads(line)["members"] if member["name"].startswith("node")]
 
     def primary(self):
         """Returns the address, if all nodes respond and name the same one."""

@@ -41,19 +41,12 @@ def environment() -> dict[str, str]:
 
 @contextmanager
 def running_cluster(binary: str) -> Iterator[Cluster]:
-    command = [binary, "dev", "--port-base", "0", "--output", "json"]
+    """The cluster stops when its input closes, at the end of the block."""
+    command, pipe = [binary, "dev", "--control", "--port-base", "0"], subprocess.PIPE
     with (
         tempfile.NamedTemporaryFile(prefix="understudy-shop-") as log,
-        subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE, stderr=log, text=True) as dev,
+        subprocess.Popen(command, env=environment(), stdin=pipe, stdout=pipe, stderr=log) as dev,
     ):
-        try:
-            text = ""
-            for line in dev.stdout or ():
-                text += line
-                if line.startswith("}"):
-                    break
-            else:
-                raise ChildProcessError(f"the cluster did not start: {Path(log.name).read_text()}")
-            yield Cluster(binary, json.loads(text), Path(log.name))
-        finally:
-            dev.terminate()
+        if not (line := dev.stdout and dev.stdout.readline()):
+            raise ChildProcessError(f"the cluster did not start: {Path(log.name).read_text()}")
+        yield Cluster(binary, json.loads(line), Path(log.name))

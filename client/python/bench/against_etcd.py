@@ -37,9 +37,10 @@ async def in_tasks(put, seconds):
     return (await load.in_tasks(lambda key: put(key, VALUE), seconds, KEYS)).per_second
 
 
-def understudy_threads(address, seconds):
+def understudy_threads(server, seconds):
+    address, name = server
     with Client(address, direct_routing=False) as client:
-        return in_threads(client.namespace("bench").put, seconds)
+        return in_threads(client.namespace(name).put, seconds)
 
 
 def etcd3_threads(address, seconds):
@@ -48,9 +49,10 @@ def etcd3_threads(address, seconds):
         return in_threads(client.put, seconds)
 
 
-async def understudy_tasks(address, seconds):
+async def understudy_tasks(server, seconds):
+    address, name = server
     async with AsyncClient(address, direct_routing=False) as client:
-        return await in_tasks(client.namespace("bench").put, seconds)
+        return await in_tasks(client.namespace(name).put, seconds)
 
 
 async def aetcd_tasks(address, seconds):
@@ -70,9 +72,10 @@ def main():
         parser.error("seconds must be from 0.1 to 20")
     with (
         tempfile.TemporaryDirectory() as directory,
-        clusters.understudy(arguments.binary, directory) as nodes,
+        clusters.understudy(arguments.binary, "in_sync", 1) as fixture,
         clusters.etcd(directory) as members,
     ):
+        nodes = [(address, fixture.name) for address in fixture.endpoints]
         subjects = {
             understudy_threads: nodes,
             etcd3_threads: members,

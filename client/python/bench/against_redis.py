@@ -38,9 +38,7 @@ Calls = dict[str, Callable[[bytes], Any]]
 """The call for each operation. `fill` gives an account its money."""
 
 
-def calls_of_understudy(client: Any) -> Calls:
-    bench = client.namespace("bench")
-
+def calls_of_understudy(bench: Any) -> Calls:
     def transfer(key: bytes) -> Any:
         source, target = b"{%s}a" % key, b"{%s}b" % key
         return bench.transaction().if_at_least(source, 1).add(source, -1).add(target, 1).commit()
@@ -63,7 +61,7 @@ def calls_of_redis(client: Any) -> Calls:
     }
 
 
-async def compare(nodes: list[str], redis_port: int, seconds: float) -> None:
+async def compare(nodes: list[str], name: str, redis_port: int, seconds: float) -> None:
     results = defaultdict(list)
     async with (
         AsyncClient(nodes) as async_client,
@@ -71,9 +69,9 @@ async def compare(nodes: list[str], redis_port: int, seconds: float) -> None:
     ):
         with Client(nodes) as client, redis.Redis(host="127.0.0.1", port=redis_port) as peer:
             calls = {
-                ("asyncio", "Understudy"): calls_of_understudy(async_client),
+                ("asyncio", "Understudy"): calls_of_understudy(async_client.namespace(name)),
                 ("asyncio", "Redis"): calls_of_redis(async_peer),
-                ("threads", "Understudy"): calls_of_understudy(client),
+                ("threads", "Understudy"): calls_of_understudy(client.namespace(name)),
                 ("threads", "Redis"): calls_of_redis(peer),
             }
             # This creates the keys, and lets each client learn the routes.
@@ -114,10 +112,10 @@ def main() -> None:
         parser.error("seconds must be from 0.1 to 10")
     with (
         tempfile.TemporaryDirectory() as directory,
-        clusters.understudy(arguments.binary, directory, "lazy", 12) as nodes,
+        clusters.understudy(arguments.binary, "lazy", 12) as fixture,
         clusters.redis(directory) as redis_port,
     ):
-        asyncio.run(compare(nodes, redis_port, arguments.seconds))
+        asyncio.run(compare(fixture.endpoints, fixture.name, redis_port, arguments.seconds))
 
 
 if __name__ == "__main__":

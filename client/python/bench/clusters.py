@@ -2,51 +2,26 @@
 
 import contextlib
 import http.client
-import json
 import os
 import socket
 import subprocess
 import time
 from collections.abc import Iterator
+from typing import Literal
 
 from redis import Redis, RedisError
 
+from understudy_client.testing import Fixture
+
 START_SECONDS_MAX = 60
-# Both programs would take variables with their prefix for settings.
-ENVIRONMENT = {
-    name: value for name, value in os.environ.items() if not name.startswith(("UNDERSTUDY_", "ETCD_"))
-}
+# etcd would take variables with its prefix for settings.
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
 
 
-@contextlib.contextmanager
-def understudy(binary, directory, mode="in_sync", shards=1):
-    """Yields the nodes' addresses. The namespace `bench` has this mode and number of shards."""
-    command = [binary, "dev", "--port-base", "0", "--data-dir", f"{directory}/understudy", "-o", "json"]
-    with _running(command, stdout=subprocess.PIPE, text=True) as process:
-        text = ""
-        for line in process.stdout:
-            text += line
-            if line.startswith("}"):
-                break
-        else:
-            raise SystemExit("`understudy dev` ended before it printed its addresses")
-        manager, *nodes = (member["endpoint"] for member in json.loads(text)["members"])
-        create = [
-            binary,
-            "namespace",
-            "create",
-            "bench",
-            "--mode",
-            mode,
-            "--shards",
-            str(shards),
-            "--endpoints",
-            manager,
-        ]
-        subprocess.run(
-            create, env=ENVIRONMENT, check=True, stdout=subprocess.DEVNULL, timeout=START_SECONDS_MAX
-        )
-        yield [node.removeprefix("http://") for node in nodes]
+def understudy(binary: str, mode: Literal["lazy", "in_sync"], shards: int) -> Fixture:
+    """Returns a namespace on the cluster of the library's test fixture."""
+    os.environ["UNDERSTUDY_BINARY"] = binary
+    return Fixture(mode=mode, shards=shards, transactions=False)
 
 
 @contextlib.contextmanager

@@ -38,15 +38,11 @@ def binary():
 
 @contextlib.contextmanager
 def running_cluster(binary):
-    command = ["timeout", "--foreground", "-k", "5", "600", binary, "dev", "--port-base", "0", "-o", "json"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+    # The cluster also stops when its input closes, so it cannot outlive the tests.
+    command = [binary, "dev", "--control", "--port-base", "0"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         try:
-            text = ""
-            for line in process.stdout:
-                text += line
-                if line.startswith("}"):
-                    break
-            yield Cluster(json.loads(text))
+            yield Cluster(json.loads(process.stdout.readline()))
         finally:
             process.terminate()
 

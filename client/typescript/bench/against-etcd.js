@@ -14,7 +14,7 @@ const WARM_UP_SECONDS = 1;
 
 function connectUnderstudy(address) {
   const client = new Client([address], { directRouting: false });
-  const namespace = client.namespace("bench");
+  const namespace = client.namespace(fixture.name);
   return { client, put: (key) => namespace.put(key, VALUE) };
 }
 
@@ -28,10 +28,11 @@ if (!(seconds >= 0.1 && seconds <= 20)) {
   console.error("typescript: the length of a round must be from 0.1 to 20 seconds");
   process.exit(2);
 }
+const fixture = await startUnderstudy(binary, "in_sync", 1);
 const directory = await mkdtemp(`${tmpdir()}/understudy-bench-`);
 try {
   const subjects = [
-    { name: "understudy", connect: connectUnderstudy, addresses: await startUnderstudy(binary, directory, "in_sync", 1), rates: [] },
+    { name: "understudy", connect: connectUnderstudy, addresses: fixture.endpoints, rates: [] },
     { name: "etcd3", connect: connectEtcd, addresses: await startEtcd(directory), rates: [] },
   ];
   for (let round = 0; round < ROUNDS; round++) {
@@ -49,5 +50,6 @@ try {
   console.log(`Understudy / etcd: ${(mean(subjects[0]) / mean(subjects[1])).toFixed(2)}`);
 } finally {
   await stopAll();
+  await fixture.close();
   await rm(directory, { recursive: true, force: true });
 }

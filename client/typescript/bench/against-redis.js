@@ -4,7 +4,6 @@
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { Redis } from "ioredis";
-import { Client } from "understudy-client";
 import { startRedis, startUnderstudy, stopAll } from "./clusters.js";
 import { measure, VALUE } from "./load.js";
 
@@ -17,15 +16,13 @@ const TRANSFER = `if tonumber(redis.call("GET", KEYS[1])) < 1 then return 0 end
   redis.call("DECRBY", KEYS[1], 1) redis.call("INCRBY", KEYS[2], 1) return 1`;
 
 /** A transfer checks a balance, and moves 1 between two accounts of one shard. */
-function connectUnderstudy(nodes) {
-  const client = new Client(nodes);
-  const namespace = client.namespace("bench");
+function connectUnderstudy({ namespace, close }) {
   return {
     get: (key) => namespace.get(key),
     put: (key) => namespace.put(key, VALUE),
     fund: (key) => namespace.add(`{${key}}a`, BALANCE),
     transfer: (key) => namespace.transaction().ifAtLeast(`{${key}}a`, 1).add(`{${key}}a`, -1).add(`{${key}}b`, 1).commit(),
-    close: () => client.close(),
+    close,
   };
 }
 
@@ -48,7 +45,7 @@ if (!(seconds >= 0.1 && seconds <= 10)) {
 const directory = await mkdtemp(`${tmpdir()}/understudy-bench-`);
 const subjects = [];
 try {
-  subjects.push(connectUnderstudy(await startUnderstudy(binary, directory, "lazy", 12)), connectRedis(await startRedis(directory, Redis)));
+  subjects.push(connectUnderstudy(await startUnderstudy(binary, "lazy", 12)), connectRedis(await startRedis(directory, Redis)));
   const keys = Array.from({ length: Math.max(...IN_FLIGHT) * KEYS }, (_, n) => `${Math.floor(n / KEYS)}/${n % KEYS}`);
   for (const subject of subjects) await Promise.all(keys.flatMap((key) => [subject.put(key), subject.fund(key)]));
   // The first round lets the compiler optimise both clients, and does not count.
@@ -72,7 +69,7 @@ try {
     print(operation, callers, ...columns("cpuUs", 1), ...columns("rate", 0));
   }
 } finally {
-  for (const subject of subjects) subject.close();
+  for (const subject of subjects) await subject.close();
   await stopAll();
   await rm(directory, { recursive: true, force: true });
 }

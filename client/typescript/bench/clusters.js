@@ -1,31 +1,21 @@
 // Starts three-node clusters of Understudy, etcd and Redis on loopback.
 
-import { execFile, spawn } from "node:child_process";
+import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdir } from "node:fs/promises";
 import { createServer } from "node:net";
-import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
-import { promisify } from "node:util";
+import { testNamespace } from "understudy-client/testing";
 
 const START_MS_MAX = 60_000;
-// Both programs would take variables with their prefix for settings.
-const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !/^(UNDERSTUDY|ETCD)_/.test(name)));
+// etcd would take variables with its prefix for settings.
+const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("ETCD_")));
 const servers = [];
 
-/** Returns the nodes' addresses. The namespace `bench` has this mode and number of shards. */
-export async function startUnderstudy(binary, directory, mode, shards) {
-  const child = start([binary, "dev", "--port-base", "0", "--data-dir", `${directory}/understudy`, "-o", "json"], ["ignore", "pipe", "inherit"]);
-  let text = "";
-  for await (const line of createInterface(child.stdout)) {
-    text += line;
-    if (line === "}") break;
-  }
-  if (!text.endsWith("}")) throw new Error("`understudy dev` ended before it printed its addresses");
-  const [manager, ...nodes] = JSON.parse(text).members.map((member) => member.endpoint);
-  const create = ["namespace", "create", "bench", "--mode", mode, "--shards", String(shards), "--endpoints", manager];
-  await promisify(execFile)(binary, create, { env, timeout: START_MS_MAX });
-  return nodes;
+/** Returns a namespace on the cluster of the library's test fixture, which stops with this process. */
+export function startUnderstudy(binary, mode, shards) {
+  process.env.UNDERSTUDY_BINARY = binary;
+  return testNamespace(undefined, { mode, shards, transactions: false });
 }
 
 /** Returns the members' client addresses. */
@@ -37,7 +27,7 @@ export async function startEtcd(directory) {
     const command = ["etcd", `--name=m${index}`, `--data-dir=${directory}/etcd${index}`, `--initial-cluster=${members}`];
     command.push(`--listen-client-urls=${client}`, `--advertise-client-urls=${client}`);
     command.push(`--listen-peer-urls=${peers[index]}`, `--initial-advertise-peer-urls=${peers[index]}`);
-    start(command, "ignore");
+    start(command);
   });
   const deadline = Date.now() + START_MS_MAX;
   for (const client of clients) {
@@ -56,7 +46,7 @@ export async function startRedis(directory, Redis) {
     await mkdir(`${directory}/redis${port}`);
     const command = ["redis-server", "--bind", "127.0.0.1", "--port", port, "--dir", `${directory}/redis${port}`, "--save", ""];
     command.push("--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0");
-    start(port === ports[0] ? command : [...command, "--replicaof", "127.0.0.1", ports[0]], "ignore");
+    start(port === ports[0] ? command : [...command, "--replicaof", "127.0.0.1", ports[0]]);
   }
   const primary = new Redis(Number(ports[0]), "127.0.0.1").on("error", () => undefined);
   try {
@@ -77,10 +67,9 @@ export async function stopAll() {
 }
 
 /** `timeout` ends a server even if the benchmark is killed. */
-function start(command, stdio) {
-  const child = spawn("timeout", ["--foreground", "-k", "5", "900", ...command], { env, stdio });
+function start(command) {
+  const child = spawn("timeout", ["--foreground", "-k", "5", "900", ...command], { env, stdio: "ignore" });
   servers.push({ child, exited: once(child, "exit") });
-  return child;
 }
 
 async function freeUrls(count) {

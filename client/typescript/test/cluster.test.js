@@ -9,7 +9,7 @@ import { promisify } from "node:util";
 import { Client, comparePositions, NotApplied, OutcomeUnknown, UnderstudyError } from "understudy-client";
 import { collect, eventually, failure, next } from "./support/checks.js";
 import { mockWallClock } from "./support/clock.js";
-import { command, startServer } from "./support/processes.js";
+import { command, startCluster } from "./support/processes.js";
 import { startProxy } from "./support/proxy.js";
 
 let cluster, members, manager, nodes, pids, client, shop;
@@ -23,9 +23,8 @@ function connect(t, endpoints, options) {
 }
 
 before(async () => {
-  cluster = await startServer(["dev", "--port-base", "0", "--output", "json"], /^}$/m);
-  ({ members } = JSON.parse(cluster.stdout));
-  [manager, ...nodes] = members.map((member) => member.endpoint);
+  cluster = await startCluster();
+  ({ members, manager, nodes } = cluster);
   pids = members.slice(1).map((member) => member.pid);
   await cli("namespace", "create", "shop", "--shards", "5", "--mode", "in_sync");
   client = new Client(nodes, { timeoutMs: 30_000 });

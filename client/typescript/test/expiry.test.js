@@ -10,7 +10,7 @@ import { Client, NotApplied } from "understudy-client";
 import { UnderstudyStore } from "understudy-client/express-session";
 import { collect, failure, next } from "./support/checks.js";
 import { startFake } from "./support/fake.js";
-import { command, startServer } from "./support/processes.js";
+import { command, startCluster } from "./support/processes.js";
 
 const HOUR = 3_600_000;
 let cluster, client, shop;
@@ -19,10 +19,9 @@ const invoke = (store, method, ...args) => promisify(store[method]).call(store, 
 const expiringIn = (ms) => ({ user: 7, cookie: { expires: new Date(Date.now() + ms) } });
 
 before(async () => {
-  cluster = await startServer(["dev", "--port-base", "0", "--output", "json"], /^}$/m);
-  const [manager, ...nodes] = JSON.parse(cluster.stdout).members.map((member) => member.endpoint);
-  await command(["namespace", "create", "shop", "--shards", "3", "--mode", "in_sync", "--endpoints", manager]);
-  client = new Client(nodes, { timeoutMs: 30_000 });
+  cluster = await startCluster();
+  await command(["namespace", "create", "shop", "--shards", "3", "--mode", "in_sync", "--endpoints", cluster.manager]);
+  client = new Client(cluster.nodes, { timeoutMs: 30_000 });
   shop = client.namespace("shop");
 });
 

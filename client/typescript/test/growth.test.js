@@ -6,7 +6,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { applyEvent, Client, comparePositions } from "understudy-client";
 import { collect, next } from "./support/checks.js";
 import { refusal, startFake } from "./support/fake.js";
-import { command, startServer } from "./support/processes.js";
+import { command, startCluster } from "./support/processes.js";
 
 const KEYS = Array.from({ length: 12 }, (_, number) => `k/${number}`);
 const at = (epoch, version) => ({ epoch: BigInt(epoch), version: BigInt(version) });
@@ -14,12 +14,11 @@ const changes = [{ key: Buffer.from("{c}"), components: [{ added: 1n }] }];
 const OLD = { namespaceId: 7n, shardCount: 1 };
 const grown = (old = OLD) => ({ namespaceId: 8n, shardCount: 4, earlier: [old] });
 
-let cluster, manager, client;
+let cluster, client;
 
 before(async () => {
-  cluster = await startServer(["dev", "--port-base", "0", "--output", "json"], /^}$/m);
-  const [first, ...nodes] = JSON.parse(cluster.stdout).members.map((member) => member.endpoint);
-  [manager, client] = [first, new Client(nodes, { timeoutMs: 30_000 })];
+  cluster = await startCluster();
+  client = new Client(cluster.nodes, { timeoutMs: 30_000 });
 });
 
 after(async () => {
@@ -78,7 +77,7 @@ for (const shards of [1, 2]) {
         await sleep(20);
       }
     };
-    await Promise.all([write(), command(["namespace", "alter", name, "--shards", "4", "--wait", "50", "--endpoints", manager]).finally(() => (isGrown = true))]);
+    await Promise.all([write(), command(["namespace", "alter", name, "--shards", "4", "--wait", "50", "--endpoints", cluster.manager]).finally(() => (isGrown = true))]);
     assert.ok((await bank.transaction().ifEquals(lock.key, lock.owner).put("fenced", "").commit()).applied);
     await lock.release();
     assert.ok(comparePositions((await waiter).token, lock.token) > 0);

@@ -29,3 +29,11 @@ export async function startServer(args, ready, cwd, stream = "stdout") {
   };
   return { stdout, stop };
 }
+
+/** Starts `understudy dev`, and returns its members with the endpoints of the manager and of the nodes. */
+export async function startCluster() {
+  const { stdout, stop } = await startServer(["dev", "--port-base", "0", "--output", "json"], /^}$/m);
+  const { members } = JSON.parse(stdout);
+  const [manager, ...nodes] = members.map((member) => member.endpoint);
+  return { members, manager, nodes, stop };
+}
