@@ -3,7 +3,7 @@
 # A shell that was opened before Rust was installed does not have cargo in its PATH.
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: test quick everything build demo setup counts check-counts bench-peers FORCE
+.PHONY: test quick everything build demo setup counts check-counts FORCE
 
 # Example: make test FLAGS=--keep-going
 test:
@@ -97,19 +97,13 @@ check-counts: override FLAGS += --check
 check-counts: counts
 
 # Runs the benchmarks of docs/internals/benchmarks.md, which are not part of the gate. Example: make bench-peers FLAGS='--rows 1,4'
-bench-peers: setup
-	@bash jepsen/examples/peers/run.sh $(FLAGS)
-
-# Compares the memory of a watch and the CPU time of a scan with 16 and with 256 shards, and measures rebalancing.
-.PHONY: bench-shards
-bench-shards: build
-	@python3 -B node/benches/shards/fan_out.py $(or $(CARGO_TARGET_DIR),target)/release/understudy
-	@python3 -B node/benches/shards/rebalancing.py $(or $(CARGO_TARGET_DIR),target)/release/understudy
-
-# Measures the growth of a namespace under load. Example: make bench-growth FLAGS='--megabytes 5000'
-.PHONY: bench-growth
-bench-growth: $(if $(BINARY),,build)
-	@python3 -B node/benches/shards/growth.py "$(or $(BINARY),$(or $(CARGO_TARGET_DIR),target)/release/understudy)" $(FLAGS)
+# The other targets select rows: payments and transfers, the costs of many shards, and the growth of a namespace under load.
+.PHONY: bench-peers bench-money bench-shards bench-growth
+bench-money: ROWS = --rows 19,22,24,25,26,27,29
+bench-shards: ROWS = --rows 38,39 --rounds 1 --steal-max 100
+bench-growth: ROWS = --rows 40 --rounds 1 --steal-max 100
+bench-peers bench-money bench-shards bench-growth: setup
+	@bash jepsen/examples/peers/run.sh $(ROWS) $(if $(BINARY),--binary "$(BINARY)") $(FLAGS)
 
 # Stores ten times as much data as the nodes' cgroups have memory. Needs root. Example: make memory-limit FLAGS='mode=in_sync writers=16'
 .PHONY: memory-limit

@@ -18,7 +18,7 @@ class Plan(unittest.TestCase):
     def test_everything_runs_each_make_target_that_is_a_check(self):
         rules = re.findall(r"^([a-z][a-z_ -]*):(?!=)", (ROOT / "Makefile").read_text(), re.MULTILINE)
         others = {"test", "quick", "everything", "build", "build-pgo", "demo", "counts"}
-        others |= {"bench-peers", "bench-shards", "bench-growth"}
+        others |= {"bench-peers", "bench-money", "bench-shards", "bench-growth"}
         # The part `installers` includes this target's test.
         others.add("pip-npm")
         # This target only runs other parts again.

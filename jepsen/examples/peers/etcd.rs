@@ -1,6 +1,7 @@
 //! Starts an etcd cluster of three members with default settings.
 
 use crate::etcd_clients::Members;
+use crate::figures::SENT;
 use crate::servers::{START_TIMEOUT, Servers};
 use crate::usage::Usage;
 use std::path::Path;
@@ -51,9 +52,8 @@ impl Etcd {
     /// Returns the usage so far. The bytes sent per follower are half of all bytes that the members send each other.
     pub async fn usage(&self) -> anyhow::Result<Usage> {
         let [sent] = scrape(&self.members.ports, ["etcd_network_peer_sent_bytes_total"]).await?;
-        Ok(Usage {
-            sent_bytes: Some(sent / (MEMBERS - 1) as f64),
-            ..Usage::read(&self.servers.pids())?
-        })
+        let mut usage = Usage::read(&self.servers.pids())?;
+        usage.totals.push((SENT, sent / (MEMBERS - 1) as f64));
+        Ok(usage)
     }
 }

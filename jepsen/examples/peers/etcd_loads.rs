@@ -4,11 +4,9 @@
 use crate::etcd_clients::{EtcdCaller, Members, Op, put};
 use crate::etcd_ranges::{self, Read};
 use crate::etcd_watches;
-use crate::load::{
-    self, Dataset, Latencies, Measured, Paced, Timing, Window, Worker, background, fill, key,
-    workers,
-};
-use crate::runner::{VALUE_BYTES, run};
+use crate::figures::{ELAPSED, Measured};
+use crate::load::*;
+use crate::runner::Runner;
 use crate::subjects::CLIENTS;
 use crate::usage::Usage;
 use anyhow::{Context, ensure};
@@ -47,7 +45,8 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Load {
-    Calls(Op),
+    /// An operation, and the number of clients.
+    Calls(Op, usize),
     WatchDelay,
     Failover,
     Leases,
@@ -58,8 +57,8 @@ pub enum Load {
 }
 
 /// A cluster that serves the etcd API, and the parameters of its loads.
-pub struct Target<'a> {
-    pub members: &'a Members,
+pub struct Target {
+    pub members: Members,
     /// The process ids of all servers. The members come first, in the order of `members.ports`.
     pub pids: Vec<u32>,
     pub timing: Timing,
@@ -67,20 +66,31 @@ pub struct Target<'a> {
     pub many: usize,
 }
 
-impl Load {
-    /// Returns whether the load reports memory usage or the cost of a first request, and therefore needs an unused cluster.
-    pub fn needs_new_cluster(self) -> bool {
-        matches!(
-            self,
-            Load::Leases | Load::Watches | Load::List | Load::Read(_) | Load::DeletePrefix
-        )
+impl Target {
+    pub fn new(members: Members, pids: Vec<u32>, runner: &Runner) -> Target {
+        Target {
+            members,
+            pids,
+            timing: runner.timing(),
+            many: runner.many as usize,
+        }
     }
-}
 
-impl Target<'_> {
-    pub async fn measure(&self, load: Load) -> anyhow::Result<Measured> {
+    /// Only unary calls report the system's own `usage`. The other loads report what the kernel counts.
+    pub async fn measure(
+        &self,
+        load: Load,
+        usage: impl AsyncFn() -> anyhow::Result<Usage>,
+    ) -> anyhow::Result<Measured> {
         match load {
-            Load::Calls(op) => self.calls(op).await,
+            Load::Calls(op, clients) => {
+                let data = Dataset::new(VALUE_BYTES);
+                if op == Op::Get {
+                    fill(self.members.callers(CLIENTS, Op::Put).await?, &data).await?;
+                }
+                let callers = self.members.callers(clients, op).await?;
+                run(callers, &data, self.timing, usage).await
+            }
             Load::WatchDelay => etcd_watches::under_load(self).await,
             Load::Failover => self.failover().await,
             Load::Leases => self.leases().await,
@@ -101,12 +111,7 @@ impl Target<'_> {
         workers: Vec<Worker>,
         window: Window,
     ) -> anyhow::Result<Measured> {
-        let measured = load::measure(workers, window, || async { Usage::read(&self.pids) }).await?;
-        ensure!(
-            measured.per_second > 0.0,
-            "nothing completed during the measurement"
-        );
-        Ok(measured)
+        measure(workers, window, async || Usage::read(&self.pids)).await
     }
 
     /// Returns paced writers, which leave the servers capacity for the measured work.
@@ -120,18 +125,6 @@ impl Target<'_> {
             Paced::new(wrap(writer), first, WRITE_EVERY)
         };
         Ok((0..).zip(writers).map(paced).collect())
-    }
-
-    async fn calls(&self, op: Op) -> anyhow::Result<Measured> {
-        let data = Dataset::new(VALUE_BYTES);
-        if op == Op::Get {
-            fill(self.members.callers(CLIENTS, Op::Put).await?, &data).await?;
-        }
-        let callers = self.members.callers(CLIENTS, op).await?;
-        run(callers, &data, self.timing, || async {
-            Usage::read(&self.pids)
-        })
-        .await
     }
 
     /// Measures the time from the leader's SIGKILL to the first acknowledged put. A put that is forwarded to the dead leader may hang, so
@@ -161,10 +154,7 @@ impl Target<'_> {
         };
         let probed = timeout(FAILOVER_TIMEOUT, probing).await;
         probed.context("no put was acknowledged after the leader was killed")?;
-        Ok(Measured {
-            took_ms: Some(killed.elapsed().as_secs_f64() * 1e3),
-            ..Measured::default()
-        })
+        Ok(vec![(ELAPSED, killed.elapsed().as_secs_f64() * 1e3)])
     }
 
     /// Measures the renewal of many leases, each with one key attached.
@@ -199,11 +189,10 @@ impl Target<'_> {
             }
             Ok(latencies)
         }));
-        let measured = self.run_workers(all, window).await?;
-        Ok(Measured {
-            took_ms: median(std::iter::from_fn(|| receiver.try_recv().ok())),
-            ..measured
-        })
+        let mut measured = self.run_workers(all, window).await?;
+        let took = median(std::iter::from_fn(|| receiver.try_recv().ok()));
+        measured.extend(took.map(|ms| (ELAPSED, ms)));
+        Ok(measured)
     }
 }
 

@@ -3,8 +3,8 @@
 //! Each measurement gets a new cluster, so its first read finds no index or cache that an earlier read has built. Every response is checked.
 
 use crate::etcd_loads::{PAGE_KEYS, Target, put_keys};
-use crate::load::{Dataset, Measured, key};
-use crate::runner::VALUE_BYTES;
+use crate::figures::{ELAPSED, FIRST, FIRST_SERVER_CPU, Measured, P50, SERVER_CPU};
+use crate::load::{Dataset, VALUE_BYTES, key};
 use crate::thread_times::ThreadTimes;
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
@@ -42,7 +42,7 @@ pub enum Read {
 }
 
 /// Measures the first read, and then repeats it from one client.
-pub async fn read(target: &Target<'_>, read: Read) -> anyhow::Result<Measured> {
+pub async fn read(target: &Target, read: Read) -> anyhow::Result<Measured> {
     let mut prefix = Prefix::fill(target).await?;
     let before = ThreadTimes::read(&target.pids)?;
     let first_ms = prefix.timed_read(read).await?;
@@ -53,18 +53,17 @@ pub async fn read(target: &Target<'_>, read: Read) -> anyhow::Result<Measured> {
     }
     let cpu = ThreadTimes::read(&target.pids)?.since(&after_first);
     let count = latencies.len() as f64;
-    Ok(Measured {
-        first_ms: Some(first_ms),
-        first_server_cpu_ms: Some(millis(after_first.since(&before))),
-        per_second: count / started.elapsed().as_secs_f64(),
-        p50_ms: median(latencies.into_iter()).context("no read was repeated")?,
-        server_cpu_us: Some(cpu.as_secs_f64() * 1e6 / count),
-        ..Measured::default()
-    })
+    let p50_ms = median(latencies.into_iter()).context("no read was repeated")?;
+    Ok(vec![
+        (FIRST, first_ms),
+        (FIRST_SERVER_CPU, millis(after_first.since(&before))),
+        (P50, p50_ms),
+        (SERVER_CPU, cpu.as_secs_f64() * 1e6 / count),
+    ])
 }
 
 /// Measures the time until the deletion's response, and the CPU time until the servers have finished their background work.
-pub async fn delete(target: &Target<'_>) -> anyhow::Result<Measured> {
+pub async fn delete(target: &Target) -> anyhow::Result<Measured> {
     let mut prefix = Prefix::fill(target).await?;
     let RangeRequest { key, range_end, .. } = all_keys();
     let request = DeleteRangeRequest {
@@ -82,11 +81,8 @@ pub async fn delete(target: &Target<'_>) -> anyhow::Result<Measured> {
         (deleted as usize, left) == (prefix.keys, 0),
         "{deleted} keys were deleted, and {left} are left"
     );
-    Ok(Measured {
-        took_ms: Some(millis(took)),
-        server_cpu_us: Some(cpu.as_secs_f64() * 1e6),
-        ..Measured::default()
-    })
+    let cpu_us = cpu.as_secs_f64() * 1e6;
+    Ok(vec![(ELAPSED, millis(took)), (SERVER_CPU, cpu_us)])
 }
 
 /// The stored keys, and a connection to the leader.
@@ -101,7 +97,7 @@ struct Prefix {
 
 impl Prefix {
     /// Writes all keys, overwrites some of them, and writes the middle key last.
-    async fn fill(target: &Target<'_>) -> anyhow::Result<Prefix> {
+    async fn fill(target: &Target) -> anyhow::Result<Prefix> {
         let idle_cpu = sample_cpu(&target.pids).await?;
         let channel = target.members.connect(target.members.leader).await?;
         let kv = KvClient::new(channel).max_decoding_message_size(usize::MAX);

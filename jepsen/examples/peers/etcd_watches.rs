@@ -2,8 +2,10 @@
 
 use crate::etcd_clients::{EtcdCaller, Op};
 use crate::etcd_loads::{PER_STREAM, Target};
-use crate::load::{Caller, Dataset, Latencies, Measured, Window, Worker, background, key, workers};
-use crate::runner::VALUE_BYTES;
+use crate::figures::Measured;
+use crate::load::{
+    Caller, Dataset, Latencies, VALUE_BYTES, Window, Worker, background, key, workers,
+};
 use crate::subjects::CLIENTS;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
@@ -32,7 +34,7 @@ impl Caller for Stamping {
 }
 
 /// Measures one watch of all keys at each member, while clients put at full speed.
-pub async fn under_load(target: &Target<'_>) -> anyhow::Result<Measured> {
+pub async fn under_load(target: &Target) -> anyhow::Result<Measured> {
     let all = || vec![("key-".into(), "key.".into())];
     let streams = (0..target.members.ports.len()).map(|number| open(target, number, all()));
     let streams = try_join_all(streams).await?;
@@ -42,7 +44,7 @@ pub async fn under_load(target: &Target<'_>) -> anyhow::Result<Measured> {
 }
 
 /// Measures many watches of one key each. Every put triggers one of them.
-pub async fn many(target: &Target<'_>) -> anyhow::Result<Measured> {
+pub async fn many(target: &Target) -> anyhow::Result<Measured> {
     let keys: Vec<Bytes> = (0..target.many).map(key).collect();
     let streams = keys.chunks(PER_STREAM).enumerate().map(|(number, keys)| {
         let single = keys.iter().map(|key| (key.clone(), Bytes::new()));
@@ -54,7 +56,7 @@ pub async fn many(target: &Target<'_>) -> anyhow::Result<Measured> {
 }
 
 async fn measure<C: Caller>(
-    target: &Target<'_>,
+    target: &Target,
     streams: Vec<Streaming<WatchResponse>>,
     writers: Vec<C>,
     data: Arc<Dataset>,
@@ -68,7 +70,7 @@ async fn measure<C: Caller>(
 
 /// Opens a stream with one watch per `(key, range_end)`, and waits until all watches are created.
 async fn open(
-    target: &Target<'_>,
+    target: &Target,
     number: usize,
     ranges: Vec<(Bytes, Bytes)>,
 ) -> anyhow::Result<Streaming<WatchResponse>> {

@@ -1,17 +1,16 @@
 //! Sends payments and transfers to Understudy over HTTP/1.1. Each client stays with one node, so two thirds of them are forwarded.
 
-use crate::payments::{ACCOUNT_PREFIX, BALANCE, PRICE, Payer, account_keys};
+use crate::loaded::{BATCH, apply_all};
+use crate::payments::{BALANCE, FEE_KEY, PRICE, Payer, Payment, Payments, account_key};
 use crate::subjects::CLIENTS;
-use crate::transfers::{FEE_KEY, Teller};
-use crate::understudy::{Mode, NODES, Understudy};
+use crate::understudy::{Mode, NAMESPACE, NODES, Understudy};
 use anyhow::{Context, ensure};
-use futures::stream::{StreamExt, TryStreamExt, iter};
+use futures::stream::TryStreamExt;
 use serde::Deserialize;
 use std::collections::BTreeMap;
-use understudy_client::Settings;
+use understudy_client::Write;
+use understudy_client::proto::shard_of_key::shard_index;
 use understudy_devcluster::http::Connections;
-
-const NAMESPACE: &str = "shop";
 
 pub struct HttpPayer {
     node: Connections,
@@ -20,32 +19,35 @@ pub struct HttpPayer {
 /// Creates the accounts, and the clients, which are spread evenly over the nodes.
 pub async fn payers(
     understudy: &Understudy,
-    mode: Mode,
+    load: Payments,
     shards: u32,
-    accounts: usize,
 ) -> anyhow::Result<Vec<HttpPayer>> {
+    let mode = match load.has_payee {
+        true => Mode::Transactions,
+        false => Mode::InSync,
+    };
     understudy.create_namespace(NAMESPACE, mode, shards).await?;
-    let client = understudy.client(Settings::default()).await?;
-    let namespace = client.namespace(NAMESPACE);
-    let created = iter(account_keys(accounts)).map(|key| namespace.add(key, "", BALANCE).send());
-    let created = created.buffer_unordered(16 * CLIENTS);
-    created.try_for_each(async |_| Ok(())).await?;
-    let ports = understudy.public_ports().into_iter().cycle().take(CLIENTS);
-    let nodes = ports.map(|port| Connections::new(&format!("127.0.0.1:{port}")));
+    let mut by_shard = vec![Vec::new(); shards as usize];
+    for key in (0..load.stored_accounts()).map(account_key) {
+        by_shard[shard_index(key.as_bytes(), shards) as usize].push(key);
+    }
+    let namespace = understudy.namespace().await?;
+    let deposit = |write: Write, key: &String| write.add(key.clone(), "", BALANCE);
+    let batches = by_shard.iter().flat_map(|keys| keys.chunks(BATCH as usize));
+    apply_all(batches.map(|keys| keys.iter().fold(namespace.transaction(), deposit))).await?;
+    let addresses = understudy.addresses().into_iter().cycle().take(CLIENTS);
+    let nodes = addresses.map(|address| Connections::new(&address));
     Ok(nodes.map(|node| HttpPayer { node }).collect())
 }
 
-/// Returns all balances, with the fee account last. No transfer may be in flight.
+/// Returns all balances, with the fee account last. No payment may be in flight.
 pub async fn balances(understudy: &Understudy, accounts: usize) -> anyhow::Result<Vec<i64>> {
-    let client = understudy.client(Settings::default()).await?;
-    let objects = client.namespace(NAMESPACE).scan().objects();
+    let objects = understudy.namespace().await?.scan().objects();
     let balances = objects.map_ok(|it| (it.key.clone(), it.counter("").unwrap_or(0)));
     let found: BTreeMap<_, _> = balances.try_collect().await?;
     let balance = |key: String| found.get(key.as_bytes()).copied().unwrap_or(0);
-    Ok(account_keys(accounts)
-        .chain([FEE_KEY.into()])
-        .map(balance)
-        .collect())
+    let keys = (0..accounts).map(account_key).chain([FEE_KEY.into()]);
+    Ok(keys.map(balance).collect())
 }
 
 #[derive(Deserialize)]
@@ -61,46 +63,20 @@ struct Counter {
 }
 
 impl Payer for HttpPayer {
-    async fn pay(&mut self, account: &str, idempotency_key: &str) -> anyhow::Result<i64> {
-        let key = format!(r#""key":"{ACCOUNT_PREFIX}{account}""#);
-        let body = format!(
-            r#"{{"conditions":[{{"if":"at_least",{key},"bound":{PRICE}}}],"ops":[{{"op":"add",{key},"delta":-{PRICE}}}]}}"#
-        );
-        self.post(&body, idempotency_key).await
-    }
-}
-
-impl Teller for HttpPayer {
-    async fn transfer(
-        &mut self,
-        payer: &str,
-        payee: &str,
-        fee: i64,
-        idempotency_key: &str,
-    ) -> anyhow::Result<i64> {
-        let payer = format!(r#""key":"{ACCOUNT_PREFIX}{payer}""#);
-        let debit = format!(r#"{{"op":"add",{payer},"delta":-{PRICE}}}"#);
-        let rest = PRICE - fee;
-        let mut credit =
-            format!(r#"{{"op":"add","key":"{ACCOUNT_PREFIX}{payee}","delta":{rest}}}"#);
-        if fee > 0 {
-            credit +=
-                &format!(r#",{{"op":"add","key":"{FEE_KEY}","delta":{fee},"no_result":true}}"#);
+    async fn pay(&mut self, payment: &Payment) -> anyhow::Result<i64> {
+        let (payer, fee) = (account_key(payment.payer), payment.fee);
+        let mut ops = format!(r#"{{"op":"add","key":"{payer}","delta":-{PRICE}}}"#);
+        if let Some(payee) = payment.payee.map(account_key) {
+            ops += &format!(r#",{{"op":"add","key":"{payee}","delta":{}}}"#, PRICE - fee);
         }
-        let body = format!(
-            r#"{{"conditions":[{{"if":"at_least",{payer},"bound":{PRICE}}}],"ops":[{debit},{credit}]}}"#
-        );
-        self.post(&body, idempotency_key).await
-    }
-}
-
-impl HttpPayer {
-    /// Sends a transaction, and returns the balance after its first operation.
-    async fn post(&mut self, body: &str, idempotency_key: &str) -> anyhow::Result<i64> {
-        let head = format!(
-            "POST /v1/{NAMESPACE}/transactions HTTP/1.1\r\nIdempotency-Key: {idempotency_key}"
-        );
-        let paid: Paid = serde_json::from_str(&self.node.send(&head, body).await?)?;
+        if fee > 0 {
+            ops += &format!(r#",{{"op":"add","key":"{FEE_KEY}","delta":{fee},"no_result":true}}"#);
+        }
+        let condition = format!(r#"{{"if":"at_least","key":"{payer}","bound":{PRICE}}}"#);
+        let body = format!(r#"{{"conditions":[{condition}],"ops":[{ops}]}}"#);
+        let key = &payment.idempotency_key;
+        let head = format!("POST /v1/{NAMESPACE}/transactions HTTP/1.1\r\nIdempotency-Key: {key}");
+        let paid: Paid = serde_json::from_str(&self.node.send(&head, &body).await?)?;
         ensure!(
             paid.duplicate || paid.copies_durable == NODES - 1,
             "a payment was acknowledged with only {} secondaries",

@@ -1,23 +1,27 @@
-//! The closed-loop workload that every system gets, built on `understudy_devcluster::measure::load`.
+//! The workloads that every system gets, built on `understudy_devcluster::measure::load`.
 //!
 //! All systems get the same keys and values, the same timing code and the same runtime. Resource usage is read at the start and the end of
 //! the measurement window.
 
+use crate::figures::{FEWEST_OF_CLIENT, MOST_OF_CLIENT, Measured, P50, P99, PER_SECOND};
 use crate::usage::Usage;
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use serde::Serialize;
+use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::time::{Interval, MissedTickBehavior, interval_at};
-use understudy_devcluster::measure::load::{VALUES, drive, micros_each, random_value};
+use tokio::task::JoinSet;
+use tokio::time::{Interval, MissedTickBehavior, interval, interval_at};
+use understudy_devcluster::measure::load::{VALUES, drive, random_value};
 
 pub use understudy_devcluster::measure::load::{Latencies, Timing, Window};
 
 /// The number of keys: few enough to load in seconds on every system, and far more than there are requests in flight.
 pub const KEYS: usize = 10_000;
+pub const VALUE_BYTES: usize = 256;
 
 /// A client with one request in flight.
 pub trait Caller: Send + 'static {
@@ -155,89 +159,72 @@ pub async fn fill<C: Caller>(callers: Vec<C>, data: &Arc<Dataset>) -> anyhow::Re
     filled.into_iter().collect()
 }
 
-/// The result of one measurement. CPU times and byte counts are per request, except for memory.
-#[derive(Clone, Debug, Default, Serialize)]
-pub struct Measured {
-    pub per_second: f64,
-    pub p50_ms: f64,
-    pub p99_ms: f64,
-    /// User and system time, summed over all servers.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub server_cpu_us: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub client_cpu_us: Option<f64>,
-    /// The part of `server_cpu_us` that Understudy spends on drain, flush and compaction.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub maintenance_cpu_us: Option<f64>,
-    /// Bytes written to disk, summed over all servers.
-    pub disk_bytes: f64,
-    /// The size of the value times the number of replicas.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub value_bytes: Option<f64>,
-    /// Bytes sent to each secondary.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub sent_bytes: Option<f64>,
-    /// Bytes that each replica wrote to its store, by the store's own count.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub stored_bytes: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub syncs: Option<f64>,
-    /// The requests that the servers received for each one that was completed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub requests: Option<f64>,
-    /// TCP segments with data, including those from and to the clients.
-    pub segments: f64,
-    /// The total memory of all servers at the end.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub resident_bytes: Option<f64>,
-    /// The mean memory of one of Understudy's nodes at the end.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub node_resident_bytes: Option<f64>,
-    /// The duration of an operation that spans several requests, such as a failover or a complete list.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub took_ms: Option<f64>,
-    /// The latency of the first request, if the other figures exclude it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub first_ms: Option<f64>,
-    /// The CPU time of all servers during that request.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub first_server_cpu_ms: Option<f64>,
-    /// The lowest number of requests that one worker completed within the window.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub client_requests_min: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub client_requests_max: Option<u64>,
+/// Runs the callers in a closed loop, and measures them.
+pub async fn run(
+    callers: Vec<impl Caller>,
+    data: &Arc<Dataset>,
+    timing: Timing,
+    usage: impl AsyncFn() -> anyhow::Result<Usage>,
+) -> anyhow::Result<Measured> {
+    let window = Window::open(timing);
+    measure(workers(callers, data, window), window, usage).await
 }
 
-/// Runs the workers until the end of the window. `probe` returns the cumulative resource usage of servers and clients.
-pub async fn measure<F>(
+/// Runs the workers until the end of the window. `usage` reads the resource usage of servers and clients.
+pub async fn measure(
     workers: Vec<Worker>,
     window: Window,
-    probe: impl Fn() -> F,
-) -> anyhow::Result<Measured>
-where
-    F: Future<Output = anyhow::Result<Usage>>,
-{
-    let (results, (before, after)) = drive(workers.into_iter().collect(), window, probe).await?;
-    let (latencies, usage) = (Latencies::merge(&results), after.since(&before));
-    let requests = latencies.count().max(1) as f64;
-    Ok(Measured {
-        per_second: latencies.count() as f64 / (window.to - window.from).as_secs_f64(),
-        p50_ms: latencies.quantile_ms(0.5),
-        p99_ms: latencies.quantile_ms(0.99),
-        server_cpu_us: Some(micros_each(usage.server_cpu, latencies.count())),
-        client_cpu_us: Some(micros_each(usage.client_cpu, latencies.count())),
-        maintenance_cpu_us: (usage.maintenance_cpu).map(|cpu| micros_each(cpu, latencies.count())),
-        disk_bytes: usage.disk_bytes as f64 / requests,
-        sent_bytes: usage.sent_bytes.map(|bytes| bytes / requests),
-        stored_bytes: usage.stored_bytes.map(|bytes| bytes / requests),
-        syncs: usage.syncs.map(|syncs| syncs / requests),
-        requests: usage.requests.map(|received| received / requests),
-        segments: usage.segments as f64 / requests,
-        resident_bytes: Some(usage.resident_bytes as f64),
-        node_resident_bytes: usage.node_resident_bytes,
-        client_requests_min: results.iter().map(Latencies::count).min(),
-        client_requests_max: results.iter().map(Latencies::count).max(),
-        ..Measured::default()
-    })
+    usage: impl AsyncFn() -> anyhow::Result<Usage>,
+) -> anyhow::Result<Measured> {
+    let workers = workers.into_iter().collect();
+    let (results, (before, after)) = drive(workers, window, || usage()).await?;
+    let (latencies, time) = (Latencies::merge(&results), window.to - window.from);
+    let requests = latencies.count();
+    anyhow::ensure!(requests > 0, "nothing completed during the measurement");
+    let counts = || results.iter().map(Latencies::count);
+    let speed = vec![
+        (PER_SECOND, requests as f64 / time.as_secs_f64()),
+        (P50, latencies.quantile_ms(0.5)),
+        (P99, latencies.quantile_ms(0.99)),
+        (FEWEST_OF_CLIENT, counts().min().unwrap_or_default() as f64),
+        (MOST_OF_CLIENT, counts().max().unwrap_or_default() as f64),
+    ];
+    Ok([speed, after.since(&before, requests, time)].concat())
+}
+
+/// One request of an open loop.
+pub type Request = BoxFuture<'static, anyhow::Result<()>>;
+
+/// Starts requests at a fixed rate until `work` completes. Returns the start and the end of each, with the output of `work`.
+///
+/// A request does not wait for the previous one, so a stall counts for every request that it delays. The first error ends the loop.
+pub async fn open_loop<T>(
+    per_second: u32,
+    mut request: impl FnMut() -> Request,
+    work: impl Future<Output = T>,
+) -> anyhow::Result<(Vec<Range<Instant>>, T)> {
+    let (mut work, mut due) = (pin!(work), interval(Duration::from_secs(1) / per_second));
+    let (mut pending, mut completed) = (JoinSet::new(), Vec::new());
+    let output = loop {
+        tokio::select! {
+            output = &mut work => break output,
+            Some(ended) = pending.join_next() => completed.push(ended??),
+            _ = due.tick() => {
+                let (request, started) = (request(), Instant::now());
+                pending.spawn(async move { request.await.map(|()| started..Instant::now()) });
+            }
+        }
+    };
+    while let Some(ended) = pending.join_next().await {
+        completed.push(ended??);
+    }
+    Ok((completed, output))
+}
+
+pub fn p99_ms(requests: &[Range<Instant>]) -> f64 {
+    let mut latencies = Latencies::default();
+    for request in requests {
+        latencies.record(request.end - request.start);
+    }
+    latencies.quantile_ms(0.99)
 }

@@ -1,54 +1,40 @@
 //! Bulk-loads many objects into an Understudy namespace, and provides their keys for later loads.
 
-use crate::load::Dataset;
-use crate::runner::VALUE_BYTES;
-use crate::understudy::Understudy;
-use anyhow::ensure;
+use crate::load::{Dataset, VALUE_BYTES};
+use crate::understudy::{Understudy, apply};
 use bytes::Bytes;
 use futures::stream::{TryStreamExt, iter};
 use std::sync::Arc;
-use std::time::Duration;
-use understudy_client::Settings;
+use understudy_client::Write;
 
 /// The number of objects per transaction. Their keys share a shard tag (the part in braces), which keeps them in one
 /// shard.
-const BATCH: u64 = 250;
+pub const BATCH: u64 = 250;
 /// The number of transactions in flight.
 const CONCURRENCY: usize = 32;
 /// The maximum number of loaded keys that a later load overwrites: enough to cover the key space, and few enough for the client's memory.
 const KEYS_MAX: u64 = 1_000_000;
-const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Loads `count` objects into the namespace `name`.
-pub async fn load(understudy: &Understudy, name: &str, count: u64) -> anyhow::Result<()> {
-    let client = understudy.client(Settings::default()).await?;
-    let (namespace, data) = (client.namespace(name), Dataset::new(VALUE_BYTES));
-    let firsts = (0..count).step_by(BATCH as usize);
-    let writes = firsts.map(|first| {
-        let mut write = namespace.transaction().deadline(DEADLINE);
-        for rank in first..count.min(first + BATCH) {
-            write = write.put(loaded_key(rank), data.value(rank as usize).clone());
-        }
-        Ok(write)
-    });
-    iter(writes)
-        .try_for_each_concurrent(CONCURRENCY, |write| async {
-            let written = write.send().await?;
-            ensure!(
-                written.applied(),
-                "a loading transaction was not applied: {:?}",
-                written.outcome
-            );
-            anyhow::Ok(())
-        })
-        .await
-}
-
-/// Returns a dataset that overwrites loaded objects, so that a load does not change their number.
-pub fn data(count: u64) -> Arc<Dataset> {
+/// Loads `count` objects. Returns a dataset that overwrites loaded objects, so that a load does not change their number.
+pub async fn load(understudy: &Understudy, count: u64) -> anyhow::Result<Arc<Dataset>> {
     let step = count.div_ceil(KEYS_MAX) as usize;
     let keys = (0..count).step_by(step).map(loaded_key).collect();
-    Dataset::of(keys, VALUE_BYTES)
+    let (namespace, data) = (
+        understudy.namespace().await?,
+        Dataset::of(keys, VALUE_BYTES),
+    );
+    let put = |write: Write, rank| write.put(loaded_key(rank), data.value(rank as usize).clone());
+    let firsts = (0..count).step_by(BATCH as usize);
+    let batches = firsts.map(|first| first..count.min(first + BATCH));
+    apply_all(batches.map(|ranks| ranks.fold(namespace.transaction(), put))).await?;
+    Ok(data)
+}
+
+/// Applies the writes concurrently.
+pub async fn apply_all(writes: impl Iterator<Item = Write>) -> anyhow::Result<()> {
+    let apply = async |write| apply(write).await.map(drop);
+    let writes = iter(writes.map(Ok));
+    writes.try_for_each_concurrent(CONCURRENCY, apply).await
 }
 
 fn loaded_key(rank: u64) -> Bytes {

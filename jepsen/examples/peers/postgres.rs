@@ -1,11 +1,10 @@
 //! Starts a PostgreSQL primary with two synchronous standbys, and sends payments and transfers to it. A commit returns when all three
 //! servers have synced their logs. The settings that affect speed have their defaults.
 
-use crate::payments::{BALANCE, PRICE, Payer};
+use crate::payments::{BALANCE, PRICE, Payer, Payment};
 use crate::postgres_wire::{Connection, SqlError, USER};
 use crate::servers::{START_TIMEOUT, Servers};
-use crate::transfers::Teller;
-use crate::usage::{Usage, data_segments};
+use crate::usage::Usage;
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, geteuid, kill_process, test_kill_process};
 use std::fs::Permissions;
@@ -166,13 +165,7 @@ impl Postgres {
                 disk_bytes += procfs::written_bytes(&child).unwrap_or_default();
             }
         }
-        Ok(Usage {
-            server_cpu,
-            disk_bytes,
-            segments: data_segments()?,
-            client_cpu: procfs::cpu_time(&[std::process::id()])?,
-            ..Usage::default()
-        })
+        Usage::new(server_cpu, disk_bytes)
     }
 }
 
@@ -235,42 +228,28 @@ pub struct PostgresPayer {
 }
 
 impl Payer for PostgresPayer {
-    async fn pay(&mut self, account: &str, idempotency_key: &str) -> anyhow::Result<i64> {
-        let values = [account, idempotency_key];
-        self.run_once("pay", &values, idempotency_key).await
-    }
-}
-
-impl Teller for PostgresPayer {
-    async fn transfer(
-        &mut self,
-        payer: &str,
-        payee: &str,
-        fee: i64,
-        idempotency_key: &str,
-    ) -> anyhow::Result<i64> {
-        let values = [payer, payee, &fee.to_string(), idempotency_key];
-        self.run_once("transfer", &values, idempotency_key).await
-    }
-}
-
-impl PostgresPayer {
-    /// Runs a prepared statement that stores its balance under the idempotency key. Returns the balance of the first run.
-    async fn run_once(
-        &mut self,
-        statement: &str,
-        values: &[&str],
-        idempotency_key: &str,
-    ) -> anyhow::Result<i64> {
+    /// Runs a prepared statement that stores its balance under the idempotency key. A retry returns the stored balance.
+    async fn pay(&mut self, payment: &Payment) -> anyhow::Result<i64> {
         let is_retry = |error: &anyhow::Error| {
             let error = error.downcast_ref::<SqlError>();
             error.is_some_and(|error| error.code == UNIQUE_VIOLATION)
         };
         let connection = &mut self.connection;
-        let balance = match connection.execute(statement, values).await {
-            Err(error) if is_retry(&error) => {
-                connection.execute("recall", &[idempotency_key]).await
+        let (payer, key) = (payment.payer.to_string(), &payment.idempotency_key);
+        let paid = match payment.payee {
+            None => connection.execute("pay", &[&payer, key]).await,
+            Some(payee) => {
+                let values = [
+                    &payer[..],
+                    &payee.to_string(),
+                    &payment.fee.to_string(),
+                    key,
+                ];
+                connection.execute("transfer", &values).await
             }
+        };
+        let balance = match paid {
+            Err(error) if is_retry(&error) => connection.execute("recall", &[key]).await,
             paid => paid,
         };
         Ok(balance?.context("a payment was declined")?.parse()?)

@@ -1,11 +1,11 @@
 //! Starts a Redis primary with two replicas, and implements a client. Each server appends every write to its log and syncs the log before
 //! it replies.
 
+use crate::figures::SENT;
 use crate::load::{Caller, Dataset, Latencies, Window, Worker, worker_rng};
-use crate::payments::{ACCOUNT_PREFIX, BALANCE, PRICE, Payer, account_keys};
+use crate::payments::{BALANCE, FEE_KEY, PRICE, Payer, Payment, Payments, account_key};
 use crate::resp::{self, Reply};
 use crate::servers::{START_TIMEOUT, Servers};
-use crate::transfers::{FEE_KEY, Teller};
 use crate::usage::Usage;
 use anyhow::{bail, ensure};
 use bytes::{Buf, Bytes, BytesMut};
@@ -23,6 +23,16 @@ const REPLICAS: u16 = 2;
 const READ_BYTES: usize = 16 * 1024;
 /// The timeout of `WAIT` and `WAITAOF`, in milliseconds.
 const WAIT_MS: &[u8] = b"10000";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Load {
+    /// An operation, and the number of clients.
+    Calls(Op, usize),
+    /// Pipelined writes on one connection.
+    Pipeline,
+    Payments(Payments),
+    Idle,
+}
 
 pub struct Redis {
     pub servers: Servers,
@@ -81,7 +91,7 @@ impl Redis {
     pub async fn payers(&self, count: usize, accounts: usize) -> anyhow::Result<Vec<RedisPayer>> {
         let mut admin = self.admin.lock().await;
         let balance = BALANCE.to_string();
-        let keys: Vec<String> = account_keys(accounts).collect();
+        let keys: Vec<String> = (0..accounts).map(account_key).collect();
         let pairs = keys.iter().flat_map(|key| [key.as_str(), &balance]);
         let command = ["MSET", FEE_KEY, "0"].into_iter().chain(pairs);
         admin.push(&command.map(str::as_bytes).collect::<Vec<_>>());
@@ -100,8 +110,13 @@ impl Redis {
     /// Returns all balances, with the fee account last.
     pub async fn balances(&self, accounts: usize) -> anyhow::Result<Vec<i64>> {
         let (mut admin, mut balances) = (self.admin.lock().await, Vec::new());
-        for key in account_keys(accounts).chain([FEE_KEY.into()]) {
-            balances.push(admin.text(&[b"GET", key.as_bytes()]).await?.parse()?);
+        let keys = Vec::from_iter((0..accounts).map(account_key).chain([FEE_KEY.into()]));
+        // Redis buffers the replies that are not read yet, so all commands can be sent first.
+        keys.iter()
+            .for_each(|key| admin.push(&[b"GET", key.as_bytes()]));
+        admin.flush().await?;
+        for _ in keys {
+            balances.push(admin.next(expect_text).await?.parse()?);
         }
         Ok(balances)
     }
@@ -121,10 +136,9 @@ impl Redis {
     pub async fn usage(&self) -> anyhow::Result<Usage> {
         let info = self.admin.lock().await.info("replication").await?;
         let offset = field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
-        Ok(Usage {
-            sent_bytes: offset,
-            ..Usage::read(&self.servers.pids())?
-        })
+        let mut usage = Usage::read(&self.servers.pids())?;
+        usage.totals.extend(offset.map(|bytes| (SENT, bytes)));
+        Ok(usage)
     }
 }
 
@@ -227,32 +241,24 @@ pub struct RedisPayer {
 }
 
 impl Payer for RedisPayer {
-    async fn pay(&mut self, account: &str, idempotency_key: &str) -> anyhow::Result<i64> {
-        let account = format!("{ACCOUNT_PREFIX}{account}");
-        self.run_script(&["2", &account, idempotency_key]).await
-    }
-}
-
-impl Teller for RedisPayer {
-    async fn transfer(
-        &mut self,
-        payer: &str,
-        payee: &str,
-        fee: i64,
-        idempotency_key: &str,
-    ) -> anyhow::Result<i64> {
-        let [payer, payee] = [payer, payee].map(|it| format!("{ACCOUNT_PREFIX}{it}"));
-        let fee = fee.to_string();
-        let arguments = ["4", &payer, idempotency_key, &payee, FEE_KEY, &fee];
-        self.run_script(&arguments).await
-    }
-}
-
-impl RedisPayer {
     /// Runs the script, and waits until its writes are on three disks.
-    async fn run_script(&mut self, arguments: &[&str]) -> anyhow::Result<i64> {
-        let command = ["EVALSHA", &self.digest];
-        let command = command.iter().chain(arguments).map(|it| it.as_bytes());
+    async fn pay(&mut self, payment: &Payment) -> anyhow::Result<i64> {
+        let (payer, key) = (account_key(payment.payer), &payment.idempotency_key);
+        let (payee, fee) = (payment.payee.map(account_key), payment.fee.to_string());
+        let command: &[&str] = match &payee {
+            None => &["EVALSHA", &self.digest, "2", &payer, key],
+            Some(payee) => &[
+                "EVALSHA",
+                &self.digest,
+                "4",
+                &payer,
+                key,
+                payee,
+                FEE_KEY,
+                &fee,
+            ],
+        };
+        let command = command.iter().map(|it| it.as_bytes());
         let connection = &mut self.connection;
         connection.push(&Vec::from_iter(command));
         connection.push(&[b"WAITAOF", b"1", b"2", WAIT_MS]);
@@ -275,6 +281,13 @@ fn expect_balance(reply: Reply<'_>) -> anyhow::Result<i64> {
     match reply {
         Reply::Number(balance @ 0..) => Ok(balance),
         _ => bail!("unexpected reply to a payment: {reply:?}"),
+    }
+}
+
+fn expect_text(reply: Reply<'_>) -> anyhow::Result<String> {
+    match reply {
+        Reply::Value(Some(text)) => Ok(String::from_utf8_lossy(text).into_owned()),
+        _ => bail!("expected a text from Redis, but got {reply:?}"),
     }
 }
 
@@ -396,11 +409,7 @@ impl Connection {
     async fn text(&mut self, args: &[&[u8]]) -> anyhow::Result<String> {
         self.push(args);
         self.flush().await?;
-        let text = |reply: Reply<'_>| match reply {
-            Reply::Value(Some(text)) => Ok(String::from_utf8_lossy(text).into_owned()),
-            _ => bail!("expected a text from Redis, but got {reply:?}"),
-        };
-        self.next(text).await
+        self.next(expect_text).await
     }
 }
 

@@ -1,12 +1,11 @@
 //! Computes the cells of each row from the rounds, and formats the result table.
 //!
-//! A figure is the median over the rounds. A ratio is computed within each round, from figures measured a minute or two apart, and the
+//! A figure is the median over the rounds. A ratio is computed within each round, from figures measured minutes apart, and the
 //! median of these ratios is reported.
 
-use crate::figures::Figure;
-use crate::load::Measured;
+use crate::figures::{Figure, Measured, value};
 use crate::rounds::Rounds;
-use crate::rows::Row;
+use crate::rows::{ALL, Row};
 use serde::Serialize;
 use std::fmt::Write;
 use understudy_devcluster::measure::statistics::median;
@@ -18,7 +17,7 @@ const BASELINE: &str = "  the same, baseline";
 #[derive(Serialize)]
 pub struct RowResult {
     row: u8,
-    title: &'static str,
+    title: String,
     lines: Vec<Line>,
 }
 
@@ -30,9 +29,7 @@ struct Line {
 
 #[derive(Serialize)]
 struct Cell {
-    figure: &'static str,
-    #[serde(skip)]
-    heading: &'static str,
+    figure: Figure,
     median: Option<f64>,
     /// The first line's figure, divided by this one. For a baseline it is the previous line's figure, divided by this one.
     ratio: Option<f64>,
@@ -42,17 +39,21 @@ struct Cell {
 impl Row {
     /// Computes the row's cells.
     pub fn fill(&self, rounds: &Rounds) -> RowResult {
+        let first = rounds.results(self.lines[0].1);
+        let figures = match self.figures {
+            ALL => first[0].iter().map(|(figure, _)| *figure).collect(),
+            selected => selected.to_vec(),
+        };
         let line = |name, own: &[Measured], reference: &[Measured]| {
-            let cells = self.figures.iter();
+            let cells = figures.iter();
             let cells = cells.map(|figure| cell(*figure, own, ratio(*figure, reference, own)));
             Line {
                 name,
                 cells: cells.collect(),
             }
         };
-        let first = rounds.results(self.lines[0].1);
         let mut lines = Vec::new();
-        for &(name, subject) in self.lines {
+        for &(name, subject) in &self.lines {
             let (own, baseline) = (rounds.results(subject), rounds.baseline(subject));
             let reference = if lines.is_empty() { &[] } else { &first[..] };
             lines.push(line(name, &own, reference));
@@ -62,18 +63,16 @@ impl Row {
         }
         RowResult {
             row: self.number,
-            title: self.title,
+            title: self.title.clone(),
             lines,
         }
     }
 }
 
 fn cell(figure: Figure, measured: &[Measured], ratio: Option<f64>) -> Cell {
-    let (heading, name) = figure.names();
-    let rounds: Vec<Option<f64>> = measured.iter().map(|one| figure.extract(one)).collect();
+    let rounds: Vec<Option<f64>> = measured.iter().map(|one| value(one, figure)).collect();
     Cell {
-        figure: name,
-        heading,
+        figure,
         median: median(rounds.iter().copied().flatten()),
         ratio,
         rounds,
@@ -84,8 +83,8 @@ fn cell(figure: Figure, measured: &[Measured], ratio: Option<f64>) -> Cell {
 fn ratio(figure: Figure, first: &[Measured], own: &[Measured]) -> Option<f64> {
     let rounds = first.iter().zip(own);
     let ratios = rounds.filter_map(|(first, own)| {
-        let own = figure.extract(own).filter(|own| *own > 0.0)?;
-        Some(figure.extract(first)? / own)
+        let own = value(own, figure).filter(|own| *own > 0.0)?;
+        Some(value(first, figure)? / own)
     });
     median(ratios)
 }
@@ -98,7 +97,7 @@ pub fn table(rows: &[RowResult]) -> String {
         let _ = writeln!(text, "{title}");
         let _ = write!(text, "{:<34}", "");
         for cell in row.lines.iter().take(1).flat_map(|line| &line.cells) {
-            let _ = write!(text, " {:>16}", cell.heading);
+            let _ = write!(text, " {:>16}", cell.figure);
         }
         text.push('\n');
         for line in &row.lines {
@@ -110,10 +109,10 @@ pub fn table(rows: &[RowResult]) -> String {
         }
         text.push('\n');
     }
-    text.push_str("In brackets: the first line's figure divided by this one.\n");
+    text.push_str("In brackets: the first line's figure divided by this one.");
     let mut lines = rows.iter().flat_map(|row| &row.lines);
     if lines.any(|line| line.name == BASELINE) {
-        text.push_str("For a baseline: the previous line's figure divided by this one.\n");
+        text.push_str("\nFor a baseline: the previous line's figure divided by this one.");
     }
     text
 }
@@ -139,15 +138,12 @@ fn three_digits(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::figures::PER_SECOND;
     use crate::rounds::Round;
-    use crate::rows::ROWS;
-    use crate::subjects::{LAZY, LAZY_MILLION};
+    use crate::rows;
 
     fn measured(per_second: f64) -> Measured {
-        Measured {
-            per_second,
-            ..Measured::default()
-        }
+        vec![(PER_SECOND, per_second)]
     }
 
     /// The machine is half as fast in the second round, which does not affect the ratio.
@@ -155,7 +151,7 @@ mod tests {
     fn ratios_are_computed_within_a_round() {
         let ours = [100.0, 50.0, 90.0].map(measured);
         let theirs = [200.0, 100.0, 200.0].map(measured);
-        let row = &ROWS[1];
+        let row = &rows::all()[1];
         let mut rounds = Rounds::default();
         for (ours, theirs) in ours.into_iter().zip(theirs) {
             rounds.kept.push(Round {
@@ -177,12 +173,12 @@ mod tests {
 
     #[test]
     fn a_baseline_is_compared_with_the_line_that_it_repeats() {
-        let mut rounds = Rounds::default();
+        let (row, mut rounds) = (&rows::all()[1], Rounds::default());
+        let (first, second) = (row.lines[0].1, row.lines[1].1);
         rounds.kept.push(Round {
-            results: vec![(LAZY_MILLION, measured(60.0)), (LAZY, measured(120.0))],
-            baseline: vec![(LAZY_MILLION, measured(20.0)), (LAZY, measured(30.0))],
+            results: vec![(first, measured(60.0)), (second, measured(120.0))],
+            baseline: vec![(first, measured(20.0)), (second, measured(30.0))],
         });
-        let row = ROWS.iter().find(|row| row.number == 17).unwrap();
         let lines = row.fill(&rounds).lines;
         let ratios: Vec<_> = lines.iter().map(|line| line.cells[0].ratio).collect();
         assert_eq!(ratios, [None, Some(3.0), Some(0.5), Some(4.0)]);

@@ -1,10 +1,10 @@
 //! Measures all subjects in turn, several times, and discards the rounds that the host of a virtual machine has disturbed.
 
-use crate::load::Measured;
+use crate::figures::Measured;
+use crate::payments::WrongBalance;
 use crate::runner::Runner;
 use crate::steal::CpuTimes;
-use crate::subjects::Subject;
-use crate::transfers::WrongBalance;
+use crate::subjects::{Load, Subject};
 use anyhow::{Context, ensure};
 use understudy_jepsen::note;
 
@@ -50,7 +50,7 @@ pub struct Comparison {
 
 impl Comparison {
     /// Measures rounds until `count` have been kept, or as many have had more than `steal_max` per cent of steal time.
-    pub async fn run(mut self, count: usize, steal_max: u8) -> anyhow::Result<Rounds> {
+    pub async fn run(self, count: usize, steal_max: u8) -> anyhow::Result<Rounds> {
         let mut rounds = Rounds::default();
         while rounds.kept.len() < count && rounds.discarded < count {
             let label = format!("round {}", rounds.kept.len() + rounds.discarded + 1);
@@ -71,58 +71,36 @@ impl Comparison {
         Ok(rounds)
     }
 
-    /// The baseline repeats each series of Understudy's subjects at once, so that both programs meet the same conditions.
-    async fn measure_round(&mut self, label: &str) -> anyhow::Result<Round> {
+    /// The baseline repeats each of Understudy's subjects at once, so that both programs meet the same conditions.
+    async fn measure_round(&self, label: &str) -> anyhow::Result<Round> {
         let mut round = Round::default();
-        let alike = |a: &Subject, b: &Subject| a.measures_understudy() == b.measures_understudy();
-        for series in self.subjects.chunk_by(alike) {
-            let results = measure_series(&mut self.runner, series, label).await?;
-            round.results.extend(results);
-            if let Some(baseline) = &mut self.baseline
-                && series[0].measures_understudy()
+        for &subject in &self.subjects {
+            let measured = measure(&self.runner, subject, label).await?;
+            round.results.push((subject, measured));
+            if let Some(baseline) = &self.baseline
+                && baseline.supports(subject).await?
             {
-                let series = baseline.supported(series).await?;
-                let results =
-                    measure_series(baseline, &series, &format!("{label}, baseline")).await?;
-                round.baseline.extend(results);
+                let measured = measure(baseline, subject, &format!("{label}, baseline")).await?;
+                round.baseline.push((subject, measured));
             }
         }
         Ok(round)
     }
 }
 
-/// Measures each subject once, and stops the last system.
-async fn measure_series(
-    runner: &mut Runner,
-    subjects: &[Subject],
-    label: &str,
-) -> anyhow::Result<Results> {
-    let mut results = Vec::new();
-    for subject in subjects {
-        let measured = measure(runner, *subject).await?;
-        let (per_second, p50) = (measured.per_second, measured.p50_ms);
-        match measured.took_ms {
-            Some(took) => note!("{label}: {subject:?}: {took:.0} ms"),
-            None => note!("{label}: {subject:?}: {per_second:.0} a second, p50 {p50:.2} ms"),
+/// Measures a subject. After an error it retries once, so that one failed request does not waste the run. A wrong balance or a failed case
+/// is a bug, which a retry would hide.
+async fn measure(runner: &Runner, subject: Subject, label: &str) -> anyhow::Result<Measured> {
+    let is_case = matches!(subject, Subject::Understudy(Load::Case(_)));
+    let measured = match runner.measure(subject).await {
+        Err(error) if !is_case && !error.is::<WrongBalance>() => {
+            note!("{subject:?} failed, retrying on a new cluster: {error:#}");
+            runner.measure(subject).await
         }
-        results.push((*subject, measured));
-    }
-    runner.stop();
-    Ok(results)
-}
-
-/// Measures a subject. After an error it restarts the system and retries once, so that one failed request does not waste the run.
-/// A wrong total is a bug, which a retry would hide.
-async fn measure(runner: &mut Runner, subject: Subject) -> anyhow::Result<Measured> {
-    let error = match runner.measure(subject).await {
-        Ok(measured) => return Ok(measured),
-        Err(error) if error.is::<WrongBalance>() => {
-            return Err(error.context(format!("{subject:?}")));
-        }
-        Err(error) => error,
+        first => first,
     };
-    note!("{subject:?} failed, retrying on a new cluster: {error:#}");
-    runner.stop();
-    let retry = runner.measure(subject).await;
-    retry.with_context(|| format!("{subject:?}"))
+    let measured = measured.with_context(|| format!("{subject:?}"))?;
+    let (figure, value) = measured[0];
+    note!("{label}: {subject:?}: {figure}: {value:.1}");
+    Ok(measured)
 }

@@ -1,21 +1,25 @@
 //! Starts an Understudy cluster of three managers and three nodes with default settings, and calls it through the Rust client.
 
 use crate::etcd_clients::Members;
+use crate::figures::{MAINTENANCE_CPU, NODE_MEMORY, REQUESTS, SENT, STORED, SYNCS};
 use crate::load::Caller;
 use crate::servers::{DIR_PREFIX, START_TIMEOUT, poll};
+use crate::subjects::CLIENTS;
 use crate::usage::Usage;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use rustix::process::Signal;
 use std::cell::RefCell;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::TempDir;
 use understudy_client::v1::{NamespacePolicy, namespace_policy};
-use understudy_client::{Client, Cluster, Level, Namespace, Settings, Transport};
+use understudy_client::{Client, Cluster, Level, Namespace, Settings, Transport, Write, Written};
 use understudy_devcluster::local_cluster::{LocalCluster, Member, Shape};
 use understudy_devcluster::measure::{metrics::scrape, procfs, temp_dir};
 
+/// The namespace of a load. `understudy bench` uses the same name.
+pub const NAMESPACE: &str = "bench";
 const MANAGERS: u16 = 3;
 pub const NODES: usize = 3;
 /// The time allowed for thousands of new shards or millions of objects to be fully replicated.
@@ -24,6 +28,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(600);
 const ADMIN_DEADLINE: Duration = Duration::from_secs(5);
 /// The deadline of a request in a load.
 const DEADLINE: Duration = Duration::from_secs(20);
+/// The deadline of a request whose slow response should be measured, or waited for, instead of retried.
+pub const LONG_DEADLINE: Duration = Duration::from_secs(60);
 const OPS_PER_TRANSACTION: usize = 5;
 /// The time to live of `Op::ExpiringPut`. No object expires during a measurement.
 const TTL: Duration = Duration::from_secs(3_600);
@@ -32,6 +38,7 @@ const TTL: Duration = Duration::from_secs(3_600);
 pub struct Understudy {
     processes: RefCell<LocalCluster>,
     dir: TempDir,
+    program: PathBuf,
     /// The endpoints of the nodes, followed by those of the managers.
     endpoints: Vec<String>,
     /// The client for requests to the managers.
@@ -55,17 +62,6 @@ pub enum Mode {
     Transactions,
 }
 
-impl Mode {
-    /// Returns the name of the namespace that uses this mode.
-    pub fn name(self) -> &'static str {
-        match self {
-            Mode::Lazy => "lazy",
-            Mode::InSync => "in_sync",
-            Mode::Transactions => "transactions",
-        }
-    }
-}
-
 impl Understudy {
     pub async fn start(program: &Path, parent: &Path) -> anyhow::Result<Understudy> {
         let dir = temp_dir(DIR_PREFIX, Some(parent))?;
@@ -83,6 +79,7 @@ impl Understudy {
             admin: Client::connect_with(&endpoints, settings).await?,
             processes: RefCell::new(processes),
             dir,
+            program: program.to_path_buf(),
             endpoints,
         };
         cluster
@@ -119,9 +116,16 @@ impl Understudy {
         [self.pids_of("node"), self.pids_of("manager")].concat()
     }
 
-    /// Returns the nodes' public ports.
-    pub fn public_ports(&self) -> Vec<u16> {
-        self.members("node", |node| Some(node.ports.public))
+    /// Returns the nodes' public addresses.
+    pub fn addresses(&self) -> Vec<String> {
+        let address = |node: &Member| format!("127.0.0.1:{}", node.ports.public);
+        self.members("node", |node| Some(address(node)))
+    }
+
+    /// Returns the value of `--managers` for a further node.
+    pub fn managers(&self) -> String {
+        let address = |manager: &Member| Some(format!("127.0.0.1:{}", manager.ports.internal));
+        self.members("manager", address).join(",")
     }
 
     /// Returns the nodes' admin ports.
@@ -189,18 +193,29 @@ impl Understudy {
             created.with_context(|| format!("cannot create namespace {name}"))
         };
         self.wait_until(TIMEOUT, create).await?;
+        self.wait_until_healthy().await
+    }
+
+    pub async fn wait_until_healthy(&self) -> anyhow::Result<()> {
         self.wait_until(TIMEOUT, || self.check_healthy()).await
     }
 
-    /// Runs `understudy etcd enable` as an operator would, and returns the nodes as etcd members.
-    pub async fn enable_etcd(&self, program: &Path) -> anyhow::Result<Members> {
-        let mut command = tokio::process::Command::new(program);
-        command.args(["etcd", "enable", "--endpoints", &self.endpoints.join(",")]);
+    /// Runs a command of the program against this cluster, as an operator would.
+    pub async fn command(&self, line: &str) -> anyhow::Result<()> {
+        let mut command = tokio::process::Command::new(&self.program);
+        command.args(line.split_whitespace());
+        command.args(["--endpoints", &self.endpoints.join(",")]);
         let output = command.kill_on_drop(true).output().await?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "etcd enable: {}", stderr.trim());
-        self.wait_until(TIMEOUT, || self.check_healthy()).await?;
-        let ports = self.public_ports();
+        ensure!(output.status.success(), "{line}: {}", stderr.trim());
+        Ok(())
+    }
+
+    /// Enables the etcd API, and returns the nodes as etcd members.
+    pub async fn enable_etcd(&self) -> anyhow::Result<Members> {
+        self.command("etcd enable").await?;
+        self.wait_until_healthy().await?;
+        let ports = self.members("node", |node| Some(node.ports.public));
         self.wait_until(START_TIMEOUT, || Members::discover(&ports))
             .await
     }
@@ -224,8 +239,25 @@ impl Understudy {
         Ok(())
     }
 
-    pub async fn client(&self, settings: Settings) -> anyhow::Result<Client> {
+    async fn client(&self, settings: Settings) -> anyhow::Result<Client> {
         Ok(Client::connect_with(&self.endpoints, settings).await?)
+    }
+
+    /// Returns [`NAMESPACE`] on a new client whose long timeouts do not mistake a busy server for a failed one.
+    pub async fn namespace(&self) -> anyhow::Result<Namespace> {
+        let settings = Settings {
+            deadline: LONG_DEADLINE,
+            attempt_timeout: LONG_DEADLINE,
+            connect_timeout: LONG_DEADLINE,
+            keepalive_timeout: LONG_DEADLINE,
+            ..Settings::default()
+        };
+        Ok(self.client(settings).await?.namespace(NAMESPACE))
+    }
+
+    /// Returns the callers of the usual load: `CLIENTS` clients that put.
+    pub async fn writers(&self, namespace: &str) -> anyhow::Result<Vec<UnderstudyCaller>> {
+        self.callers(CLIENTS, 1, namespace, Op::Put).await
     }
 
     /// Connects `clients` clients, each with its own connections, and returns `in_flight` callers for each.
@@ -264,15 +296,18 @@ impl Understudy {
         let nodes = self.pids_of("node");
         let resident = nodes.iter().copied().map(procfs::rss);
         let resident: u64 = resident.sum::<anyhow::Result<_>>()?;
-        Ok(Usage {
-            maintenance_cpu: Some(procfs::cpu_time_of_threads(&nodes, is_maintenance_thread)?),
-            node_resident_bytes: Some(resident as f64 / NODES as f64),
-            sent_bytes: Some(sent / (NODES - 1) as f64),
-            stored_bytes: Some(stored / NODES as f64),
-            syncs: Some(syncs),
-            requests: requests.ok().map(|[requests]| requests),
-            ..Usage::read(&self.pids())?
-        })
+        let maintenance = procfs::cpu_time_of_threads(&nodes, is_maintenance_thread)?;
+        let mut usage = Usage::read(&self.pids())?;
+        usage.totals.extend([
+            (MAINTENANCE_CPU, maintenance.as_micros() as f64),
+            (SENT, sent / (NODES - 1) as f64),
+            (STORED, stored / NODES as f64),
+            (SYNCS, syncs),
+        ]);
+        usage.totals.extend(requests.map(|[sum]| (REQUESTS, sum)));
+        let node_bytes = resident as f64 / NODES as f64;
+        usage.levels.push((NODE_MEMORY, node_bytes / 1e6));
+        Ok(usage)
     }
 }
 
@@ -325,12 +360,7 @@ impl Caller for UnderstudyCaller {
             Op::ExpiringPut => namespace.put(key.clone(), value.clone()).ttl(TTL),
             _ => namespace.put(key.clone(), value.clone()),
         };
-        let written = write.deadline(DEADLINE).send().await?;
-        ensure!(
-            written.applied(),
-            "a put was not applied: {:?}",
-            written.outcome
-        );
+        let written = apply(write.deadline(DEADLINE)).await?;
         if self.op == Op::PutEverywhere {
             let others = written.copies_durable as usize;
             ensure!(
@@ -343,8 +373,15 @@ impl Caller for UnderstudyCaller {
     }
 }
 
+pub async fn apply(write: Write) -> anyhow::Result<Written> {
+    let written = write.send().await?;
+    let outcome = &written.outcome;
+    ensure!(written.applied(), "a write was not applied: {outcome:?}");
+    Ok(written)
+}
+
 /// Builds a transaction whose keys share a tag in braces, which puts them in one shard.
-fn transaction(namespace: &Namespace, key: &Bytes, value: &Bytes) -> understudy_client::Write {
+fn transaction(namespace: &Namespace, key: &Bytes, value: &Bytes) -> Write {
     let key = String::from_utf8_lossy(key);
     (0..OPS_PER_TRANSACTION).fold(namespace.transaction(), |write, number| {
         write.put(format!("{{{key}}}{number}"), value.clone())

@@ -1,73 +1,67 @@
 //! The resources that servers and clients have used: CPU time, disk writes and memory.
 
+use crate::figures::*;
+use crate::understudy::NODES;
 use anyhow::Context;
 use std::path::Path;
 use std::time::Duration;
 use understudy_devcluster::measure::procfs;
 
-/// Cumulative usage since the servers started. The difference of two readings is the usage in between.
-#[derive(Clone, Debug, Default, PartialEq)]
+/// One reading of a system's usage.
 pub struct Usage {
-    pub server_cpu: Duration,
-    /// The part of `server_cpu` that Understudy's nodes spend on moving data into and within RocksDB: drain, flush and compaction.
-    pub maintenance_cpu: Option<Duration>,
-    /// The CPU time of this process, which runs all clients.
-    pub client_cpu: Duration,
-    pub disk_bytes: u64,
-    /// The current memory of all servers. It is not cumulative.
-    pub resident_bytes: u64,
-    /// The current mean resident set size of Understudy's nodes.
-    pub node_resident_bytes: Option<f64>,
-    /// Bytes sent to each secondary, if the system reports them.
-    pub sent_bytes: Option<f64>,
-    /// Bytes written to each replica's store, if the system reports them.
-    pub stored_bytes: Option<f64>,
-    /// The syncs of all replicas, if the system reports them.
-    pub syncs: Option<f64>,
-    /// The requests that the servers have received, including retries, if the system reports them.
-    pub requests: Option<f64>,
-    /// The TCP segments with new data that all processes of this network namespace have sent.
-    pub segments: u64,
+    /// The cumulative figures. The difference of two readings is the usage in between.
+    pub totals: Measured,
+    /// The figures of this moment, such as memory.
+    pub levels: Measured,
 }
 
 impl Usage {
     /// Reads the usage that the kernel accounts for the server processes `pids` and for this process.
     pub fn read(pids: &[u32]) -> anyhow::Result<Usage> {
-        Ok(Usage {
-            server_cpu: procfs::cpu_time_with_children(pids)?,
-            maintenance_cpu: None,
-            client_cpu: procfs::cpu_time_with_children(&[std::process::id()])?,
-            disk_bytes: procfs::written_bytes(pids)?,
-            resident_bytes: procfs::pss(pids)?,
-            node_resident_bytes: None,
-            sent_bytes: None,
-            stored_bytes: None,
-            syncs: None,
-            requests: None,
-            segments: data_segments()?,
-        })
+        let cpu = procfs::cpu_time_with_children(pids)?;
+        let mut usage = Usage::new(cpu, procfs::written_bytes(pids)?)?;
+        usage.levels.push((MEMORY, procfs::pss(pids)? as f64 / 1e6));
+        Ok(usage)
     }
 
-    pub fn since(&self, before: &Usage) -> Usage {
-        let diff = |now: Option<f64>, before: Option<f64>| Some(now? - before?);
-        Usage {
-            server_cpu: self.server_cpu.saturating_sub(before.server_cpu),
-            maintenance_cpu: (self.maintenance_cpu.zip(before.maintenance_cpu))
-                .map(|(now, before)| now.saturating_sub(before)),
-            client_cpu: self.client_cpu.saturating_sub(before.client_cpu),
-            disk_bytes: self.disk_bytes.saturating_sub(before.disk_bytes),
-            resident_bytes: self.resident_bytes,
-            node_resident_bytes: self.node_resident_bytes,
-            sent_bytes: diff(self.sent_bytes, before.sent_bytes),
-            stored_bytes: diff(self.stored_bytes, before.stored_bytes),
-            syncs: diff(self.syncs, before.syncs),
-            requests: diff(self.requests, before.requests),
-            segments: self.segments.saturating_sub(before.segments),
-        }
+    /// Takes the totals of all servers, and reads those of the clients and the network. Every system has `NODES` replicas.
+    pub fn new(server_cpu: Duration, disk_bytes: u64) -> anyhow::Result<Usage> {
+        let client_cpu = procfs::cpu_time(&[std::process::id()])?;
+        let totals = vec![
+            (SERVER_CPU, server_cpu.as_micros() as f64),
+            (CLIENT_CPU, client_cpu.as_micros() as f64),
+            (ON_DISK, disk_bytes as f64 / NODES as f64),
+            (SEGMENTS, data_segments()? as f64),
+        ];
+        let levels = Vec::new();
+        Ok(Usage { totals, levels })
+    }
+
+    /// Returns the figures of a load that completed `requests` in the `time` since an earlier reading.
+    pub fn since(self, before: &Usage, requests: u64, time: Duration) -> Measured {
+        let used = |figure| Some(value(&self.totals, figure)? - value(&before.totals, figure)?);
+        let (requests, micros) = (requests.max(1) as f64, time.as_micros() as f64);
+        let each = |(figure, _): &(Figure, f64)| (*figure, used(*figure).map(|it| it / requests));
+        let cpu = used(SERVER_CPU).filter(|cpu| *cpu > 0.0);
+        let maintenance = used(MAINTENANCE_CPU).zip(cpu);
+        let rates = [
+            (SERVER_SHARE, cpu.map(|cpu| 100.0 * cpu / micros)),
+            (
+                MAINTENANCE_SHARE,
+                maintenance.map(|(part, cpu)| 100.0 * part / cpu),
+            ),
+            (
+                DISK_RATE,
+                used(ON_DISK).map(|bytes| bytes * NODES as f64 / micros),
+            ),
+        ];
+        let figures = self.totals.iter().map(each).chain(rates);
+        let reported = figures.filter_map(|(figure, value)| Some((figure, value?)));
+        reported.chain(self.levels).collect()
     }
 }
 
-pub fn data_segments() -> anyhow::Result<u64> {
+fn data_segments() -> anyhow::Result<u64> {
     let text = std::fs::read_to_string("/proc/net/netstat")?;
     let mut lines = text.lines().map(str::split_whitespace);
     let (names, values) = lines.next().zip(lines.next()).context("no TCP counters")?;
@@ -83,13 +77,13 @@ pub fn dir_bytes(dir: &Path) -> anyhow::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        // Running servers may delete files at any moment.
+        // Running servers may delete files and directories at any moment.
         let Ok(metadata) = entry.metadata() else {
             continue;
         };
         bytes += metadata.blocks() * 512;
         if metadata.is_dir() {
-            bytes += dir_bytes(&entry.path())?;
+            bytes += dir_bytes(&entry.path()).unwrap_or_default();
         }
     }
     Ok(bytes)
@@ -99,16 +93,23 @@ pub fn dir_bytes(dir: &Path) -> anyhow::Result<u64> {
 mod tests {
     use super::*;
 
+    /// Returns the figures of two requests in one second, for which the servers wrote 6 MB.
+    fn two_requests() -> Measured {
+        let before = Usage::new(Duration::ZERO, 1_000).unwrap();
+        let mut after = Usage::new(Duration::ZERO, 6_001_000).unwrap();
+        after.totals.push((SENT, 3.0));
+        after.since(&before, 2, Duration::from_secs(1))
+    }
+
     #[test]
-    fn a_counter_that_a_system_does_not_report_stays_none() {
-        let own = Usage::read(&[std::process::id()]).unwrap();
-        let later = Usage {
-            disk_bytes: own.disk_bytes + 5,
-            sent_bytes: Some(3.0),
-            ..own.clone()
-        };
-        let between = later.since(&own);
-        assert_eq!((between.disk_bytes, between.sent_bytes), (5, None));
+    fn a_counter_that_one_reading_lacks_is_not_reported() {
+        assert_eq!(value(&two_requests(), SENT), None);
+    }
+
+    #[test]
+    fn disk_rate_covers_all_replicas_and_disk_bytes_cover_one() {
+        let rounded = |figure| value(&two_requests(), figure).map(f64::round);
+        assert_eq!([DISK_RATE, ON_DISK].map(rounded), [Some(6.0), Some(1e6)]);
     }
 
     #[test]

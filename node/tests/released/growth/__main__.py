@@ -18,8 +18,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from cluster import TIMEOUT_SECONDS, local_cluster
-
+TIMEOUT_SECONDS = 120
 KEYS = [f"fixed/{number:02}" for number in range(24)]
 ACCOUNTS = [f"account/{number}" for number in range(8)]
 PAUSE_SECONDS = 0.2
@@ -221,14 +220,20 @@ def grow(driver, chosen, has_locks, alter):
     return checks
 
 
-def run(cluster, library, command, mode, shards):
+def understudy(binary, endpoints, arguments):
+    command = [binary, *arguments.split(), "--endpoints", endpoints]
+    subprocess.check_output(command, timeout=TIMEOUT_SECONDS)
+
+
+def run(binary, endpoints, library, command, mode, shards):
     """Grows a new namespace through these numbers of shards. Returns the number of failed checks."""
     namespace, failures = f"{library}-{mode}", 0
     create, alter = ("--transactions", "") if mode == "in_sync" else ("", "--separate-keys")
-    cluster.run(f"namespace create {namespace} --mode {mode} --shards {shards[0]} {create}")
-    cluster.run(f"cluster wait --timeout {TIMEOUT_SECONDS}")
+    cli = partial(understudy, binary, endpoints)
+    cli(f"namespace create {namespace} --mode {mode} --shards {shards[0]} {create}")
+    cli(f"cluster wait --timeout {TIMEOUT_SECONDS}")
     for old, new in itertools.pairwise(shards):
-        arguments = [*shlex.split(command), ",".join(cluster.addresses), namespace]
+        arguments = [*shlex.split(command), endpoints, namespace]
         with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
             try:
                 driver = Driver(process)
@@ -236,7 +241,7 @@ def run(cluster, library, command, mode, shards):
                     driver.call("setup", "put", key)
                 for account in ACCOUNTS:
                     driver.call("setup", "add", account, account)
-                growth = partial(cluster.run, f"namespace alter {namespace} --shards {new} {alter}")
+                growth = partial(cli, f"namespace alter {namespace} --shards {new} {alter}")
                 checks = grow(driver, workloads(library, mode), mode == "in_sync", growth)
             finally:
                 process.kill()
@@ -250,10 +255,15 @@ def run(cluster, library, command, mode, shards):
 
 def main(binary, *drivers):
     failures = 0
-    with local_cluster(binary) as cluster:
+    # The cluster stops when its input closes.
+    start = [binary, "dev", "--control", "--port-base=0"]
+    with subprocess.Popen(start, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as dev:
+        assert dev.stdout
+        _manager, *nodes = json.loads(dev.stdout.readline())["members"]
+        endpoints = ",".join(node["endpoint"].removeprefix("http://") for node in nodes)
         for library, command in (driver.split("=", 1) for driver in drivers):
-            failures += run(cluster, library, command, "in_sync", [1, 4, 8])
-            failures += run(cluster, library, command, "lazy", [2, 4])
+            failures += run(binary, endpoints, library, command, "in_sync", [1, 4, 8])
+            failures += run(binary, endpoints, library, command, "lazy", [2, 4])
     sys.exit(f"{failures} checks failed" if failures else 0)
 
 

@@ -3,10 +3,11 @@
 //! The measurement starts when the killed node is marked down and its shards have new primaries, so no counted primary change is due to the
 //! kill. The primaries choose what to send: records if their logs reach back far enough, otherwise a snapshot.
 
-use super::{NAMESPACE, Sample, cpu_percent, namespace, server_cpu};
+use super::{cpu_percent, server_cpu};
+use crate::figures::{ELAPSED, Figure, Measured};
 use crate::load::Timing;
 use crate::servers::START_TIMEOUT;
-use crate::understudy::{NODES, TIMEOUT, Understudy, node_name};
+use crate::understudy::{NAMESPACE, NODES, TIMEOUT, Understudy, node_name};
 use anyhow::{Context, ensure};
 use std::time::Instant;
 use tokio::time::timeout;
@@ -14,24 +15,18 @@ use understudy_client::v1::NodeInfo;
 use understudy_devcluster::measure::metrics::scrape;
 use understudy_jepsen::note;
 
-const CPU_AIM_S: f64 = 13.0;
-/// The CPU target applies only to this number of objects.
-const CPU_AIM_OBJECTS: u64 = 1_000_000;
-/// The label and the metric of each method by which a replica catches up.
-const METHODS: [(&str, &str); 3] = [
-    ("sent as records", "understudy_sent_record_bytes_total"),
-    ("sent as deltas", "understudy_sent_delta_bytes_total"),
-    (
-        "sent as full copies",
-        "understudy_sent_full_copy_bytes_total",
-    ),
+/// The figure and the metric of each method by which a replica catches up.
+const METHODS: [(Figure, &str); 3] = [
+    ("MB as records", "understudy_sent_record_bytes_total"),
+    ("MB as deltas", "understudy_sent_delta_bytes_total"),
+    ("MB as snapshots", "understudy_sent_full_copy_bytes_total"),
 ];
 
-pub async fn round(
+pub async fn measure(
     understudy: &Understudy,
     objects: u64,
     timing: Timing,
-) -> anyhow::Result<Vec<Sample>> {
+) -> anyhow::Result<Measured> {
     let idle = cpu_percent(understudy, timing.measured).await?;
     let name = node_name(NODES);
     understudy.kill(&name)?;
@@ -50,20 +45,16 @@ pub async fn round(
 
     let verified = timeout(TIMEOUT, verify(understudy, objects)).await;
     verified.context("verifying the copies timed out")??;
-    let cpu = Sample {
-        aim_max: (objects == CPU_AIM_OBJECTS).then_some(CPU_AIM_S),
-        ..Sample::new("CPU meanwhile", cpu, "s")
-    };
-    let mut samples = vec![
-        Sample::new("until the node has all copies", took.as_secs_f64(), "s"),
-        cpu,
-        Sample::new("changes of primaries meanwhile", changes as f64, "changes").aim(0.0),
-        Sample::new("CPU at rest before", idle, "% of a processor"),
+    let mut measured = vec![
+        (ELAPSED, took.as_secs_f64() * 1e3),
+        ("server CPU s", cpu),
+        ("idle CPU %", idle),
+        ("new primaries", changes as f64),
     ];
-    for (((what, _), after), before) in METHODS.into_iter().zip(sent).zip(sent_before) {
-        samples.push(Sample::new(what, (after - before) / 1e6, "MB"));
+    for (((figure, _), after), before) in METHODS.into_iter().zip(sent).zip(sent_before) {
+        measured.push((figure, (after - before) / 1e6));
     }
-    Ok(samples)
+    Ok(measured)
 }
 
 async fn check_down(understudy: &Understudy, name: &str) -> anyhow::Result<NodeInfo> {
@@ -100,7 +91,8 @@ async fn epochs(understudy: &Understudy) -> anyhow::Result<Vec<u64>> {
     Ok(list.shards.iter().map(|shard| shard.epoch).collect())
 }
 
-/// Counts primary changes by epochs, because the managers' failover history may have gaps. That history only supplies the logged reasons.
+/// No primary should change. Counts the changes by epochs, because the managers' failover history may have gaps.
+/// That history only supplies the logged reasons.
 async fn changes_since(understudy: &Understudy, before: &[u64]) -> anyhow::Result<u64> {
     let now: u64 = epochs(understudy).await?.iter().sum();
     let list = understudy.cluster().failovers(Some(NAMESPACE), 0).await?;
@@ -130,7 +122,7 @@ async fn sent(understudy: &Understudy) -> anyhow::Result<[f64; METHODS.len()]> {
 
 /// Checks that every replica has every object and matches its primary.
 async fn verify(understudy: &Understudy, objects: u64) -> anyhow::Result<()> {
-    let namespace = namespace(understudy).await?;
+    let namespace = understudy.namespace().await?;
     let mut total = 0;
     for shard in 0..namespace.route().await?.shard_count() {
         let verified = namespace.verify(shard).await?;

@@ -3,8 +3,9 @@
 //! One client sends one write at a time. The number of writes is fixed instead of their duration, because a value cannot grow beyond 1 MiB.
 //! The objects are read back at the end.
 
-use super::{Sample, apply, namespace, server_cpu, settle};
-use crate::understudy::{NODES, Understudy};
+use super::{server_cpu, settle};
+use crate::figures::{Measured, ON_DISK, SERVER_CPU};
+use crate::understudy::{NODES, Understudy, apply};
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use understudy_client::{Namespace, Object, Write};
@@ -20,34 +21,8 @@ const LARGE_VALUE_BYTES: usize = 900_000 - WRITES * APPENDED_BYTES / 2;
 /// The appends are spread over this many small values, so that these stay small.
 const SMALL_VALUES: usize = 100;
 
-pub async fn round(understudy: &Understudy) -> anyhow::Result<Vec<Sample>> {
-    let namespace = namespace(understudy).await?;
-    let set = async |components| {
-        let before = written_bytes(&understudy.pids())?;
-        let ms = set_ms(understudy, &namespace, components).await?;
-        let bytes = written_bytes(&understudy.pids())? - before;
-        anyhow::Ok((ms, bytes as f64 / (WRITES * NODES) as f64 / 1e3))
-    };
-    let ((few, few_kb), (many, many_kb)) = (set(10).await?, set(1_000).await?);
-    let small = append_ms(understudy, &namespace, SMALL_VALUES, APPENDED_BYTES).await?;
-    let large = append_ms(understudy, &namespace, 1, LARGE_VALUE_BYTES).await?;
-    Ok(vec![
-        Sample::new("CPU of setting 1 of 10 components of 1 kB", few, "ms"),
-        Sample::new("CPU of setting 1 of 1,000 components of 1 kB", many, "ms"),
-        Sample::new("ratio of setting", many / few, "times"),
-        Sample::new("a replica writes for 1 of 10 components", few_kb, "kB"),
-        Sample::new("a replica writes for 1 of 1,000 components", many_kb, "kB"),
-        Sample::new("CPU of appending 100 B to at most 1 kB", small, "ms"),
-        Sample::new("CPU of appending 100 B to about 900 kB", large, "ms"),
-        Sample::new("ratio of appending", large / small, "times"),
-    ])
-}
-
-async fn set_ms(
-    understudy: &Understudy,
-    namespace: &Namespace,
-    components: usize,
-) -> anyhow::Result<f64> {
+pub async fn set(understudy: &Understudy, components: usize) -> anyhow::Result<Measured> {
+    let namespace = &understudy.namespace().await?;
     let key = format!("{{parts}}components-{components}");
     let name = |number: usize| format!("{:04}", number % components);
     let set = |write: Write, (number, value): (usize, &Bytes)| {
@@ -57,29 +32,37 @@ async fn set_ms(
     apply(first.iter().enumerate().fold(namespace.transaction(), set)).await?;
     let values = random_values(WRITES, COMPONENT_BYTES);
     let write = |number: usize| set(namespace.transaction(), (number, &values[number]));
-    let ms = cpu_ms_per_write(understudy, write).await?;
+    let measured = cost_per_write(understudy, write).await?;
     let object = read(namespace, key.clone()).await?;
     let is_set = |number: usize| object.data(name(number)) == Some(&values[number]);
     ensure!(
         object.components.len() == components && (WRITES - components..WRITES).all(is_set),
         "{key} does not have the components that were set"
     );
-    Ok(ms)
+    Ok(measured)
 }
 
-async fn append_ms(
+pub async fn append_to_small(understudy: &Understudy) -> anyhow::Result<Measured> {
+    append(understudy, SMALL_VALUES, APPENDED_BYTES).await
+}
+
+pub async fn append_to_large(understudy: &Understudy) -> anyhow::Result<Measured> {
+    append(understudy, 1, LARGE_VALUE_BYTES).await
+}
+
+async fn append(
     understudy: &Understudy,
-    namespace: &Namespace,
     objects: usize,
     first_bytes: usize,
-) -> anyhow::Result<f64> {
+) -> anyhow::Result<Measured> {
+    let namespace = &understudy.namespace().await?;
     let key = |number: usize| format!("{{parts}}value-{first_bytes}-{}", number % objects);
     for (number, value) in random_values(objects, first_bytes).into_iter().enumerate() {
         apply(namespace.put(key(number), value)).await?;
     }
     let suffixes = random_values(WRITES, APPENDED_BYTES);
     let write = |number: usize| namespace.append(key(number), "", suffixes[number].clone());
-    let ms = cpu_ms_per_write(understudy, write).await?;
+    let measured = cost_per_write(understudy, write).await?;
     let expected = first_bytes + WRITES / objects * APPENDED_BYTES;
     for number in 0..objects {
         let object = read(namespace, key(number)).await?;
@@ -89,24 +72,29 @@ async fn append_ms(
             "a value has {bytes} bytes, not {expected}"
         );
     }
-    Ok(ms)
+    Ok(measured)
 }
 
-/// Returns the server CPU time per write in ms. All writes go to one shard and the last one waits for all replicas, so the secondaries'
+/// Measures the servers' cost of one write. All writes go to one shard and the last one waits for all replicas, so the secondaries'
 /// work is included.
-async fn cpu_ms_per_write(
+async fn cost_per_write(
     understudy: &Understudy,
     write: impl Fn(usize) -> Write,
-) -> anyhow::Result<f64> {
+) -> anyhow::Result<Measured> {
     settle(understudy).await?;
-    let before = server_cpu(understudy)?;
+    let (cpu, bytes) = (server_cpu(understudy)?, written_bytes(&understudy.pids())?);
     for number in 0..WRITES - 1 {
         apply(write(number)).await?;
     }
     let others = NODES as u32 - 1;
     let last = apply(write(WRITES - 1).copies(others)).await?;
     ensure!(last.copies_durable == others, "a copy lacks the last write");
-    Ok((server_cpu(understudy)? - before) * 1e3 / WRITES as f64)
+    let cpu = server_cpu(understudy)? - cpu;
+    let bytes = written_bytes(&understudy.pids())? - bytes;
+    Ok(vec![
+        (SERVER_CPU, cpu * 1e6 / WRITES as f64),
+        (ON_DISK, bytes as f64 / (WRITES * NODES) as f64),
+    ])
 }
 
 async fn read(namespace: &Namespace, key: String) -> anyhow::Result<Object> {

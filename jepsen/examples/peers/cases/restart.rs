@@ -3,33 +3,29 @@
 //! 64 clients overwrite the loaded objects at full speed, before the kill and during the restart. The node with the most primaries is
 //! killed and restarted at once.
 
-use super::{NAMESPACE, Sample};
-use crate::load::{Timing, Window, workers};
-use crate::loaded;
+use crate::figures::{ELAPSED, Measured};
+use crate::load::{Dataset, Timing, Window, workers};
 use crate::servers::START_TIMEOUT;
-use crate::subjects::CLIENTS;
-use crate::understudy::{Op, TIMEOUT, Understudy};
+use crate::understudy::{NAMESPACE, TIMEOUT, Understudy};
 use anyhow::{Context, bail, ensure};
+use std::sync::Arc;
 use std::time::Instant;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use understudy_devcluster::measure::metrics::{get, scrape};
 
-const START_AIM_S: f64 = 3.0;
-
-pub async fn round(
+pub async fn measure(
     understudy: &Understudy,
-    objects: u64,
+    data: &Arc<Dataset>,
     timing: Timing,
-) -> anyhow::Result<Vec<Sample>> {
-    let callers = understudy.callers(CLIENTS, 1, NAMESPACE, Op::Put).await?;
-    let data = loaded::data(objects);
+) -> anyhow::Result<Measured> {
+    let callers = understudy.writers(NAMESPACE).await?;
     // The window is longer than needed. The load stops when it is dropped.
     let window = Window::open(Timing {
         measured: timing.measured + TIMEOUT,
         ..timing
     });
-    let mut load = JoinSet::from_iter(workers(callers, &data, window));
+    let mut load = JoinSet::from_iter(workers(callers, data, window));
     tokio::select! {
         found = kill_and_start(understudy, timing) => found,
         Some(ended) = load.join_next() => {
@@ -39,7 +35,7 @@ pub async fn round(
     }
 }
 
-async fn kill_and_start(understudy: &Understudy, timing: Timing) -> anyhow::Result<Vec<Sample>> {
+async fn kill_and_start(understudy: &Understudy, timing: Timing) -> anyhow::Result<Measured> {
     let nodes = understudy.cluster().nodes().await?.nodes;
     let busiest = nodes.into_iter().max_by_key(|node| node.primaries);
     let name = busiest.context("the managers know no node")?.name;
@@ -56,11 +52,8 @@ async fn kill_and_start(understudy: &Understudy, timing: Timing) -> anyhow::Resu
     understudy
         .wait_until(START_TIMEOUT, || get(port, "/readyz"))
         .await?;
-    let took = started.elapsed().as_secs_f64();
-    Ok(vec![
-        Sample::new("until the node is ready", took, "s").aim(START_AIM_S),
-        Sample::new("records that it took before", per_second, "a second"),
-    ])
+    let took_ms = started.elapsed().as_secs_f64() * 1e3;
+    Ok(vec![(ELAPSED, took_ms), ("records/s before", per_second)])
 }
 
 async fn records(port: u16) -> anyhow::Result<f64> {
