@@ -14,6 +14,7 @@
 //! That needs one shard that sees all attempts. So each commit also tests an *anchor*: a key that is derived from the caller's key,
 //! and that makes its shard the coordinator. If the namespace has no transactions across shards, the anchor is the function's
 //! first key. The condition names a random component, so that two calls never have the same content. All libraries do the same.
+//! The servers keep both kinds of anchor consistent if the setting is turned on between two calls.
 
 mod handle;
 

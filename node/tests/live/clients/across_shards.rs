@@ -2,6 +2,7 @@
 //! permissions.
 
 mod failures;
+mod functions;
 mod half_applied;
 mod responses;
 

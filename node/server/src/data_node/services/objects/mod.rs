@@ -3,6 +3,7 @@
 //!
 //! A write completes its current attempt even if its call is cancelled.
 
+mod anchors;
 mod arrival;
 mod context;
 mod count;

@@ -8,6 +8,7 @@
 
 mod outgoing;
 
+use super::anchors::anchor_of;
 use super::arrival::Arrivals;
 use super::other_layout::{adapt_read, adapt_write};
 use super::write::{CheckedWrite, Trace, Write};
@@ -350,6 +351,7 @@ impl Session {
             && (self.sink.is_link || write::has_small_response(request))
             && write::missing_feature(&self.node, request).is_none()
             && prefix_deletion::divide(&self.node, namespace, request).is_none()
+            && anchor_of(request).is_none()
     }
 
     fn execute_in_task(

@@ -8,6 +8,7 @@
 //! The futures of rare steps are boxed, and the request is passed by reference, because a write's future is copied when it
 //! starts.
 
+use super::anchors::{self, anchor_of};
 use super::gathering::Gathering;
 use super::other_layout::adapt_write;
 use super::prefix_deletion;
@@ -433,6 +434,7 @@ impl<'a> Write<'a> {
         }
         let deadline = Deadline::after(arrived, request.deadline_ms);
         let may_forward = !request.refuse_forwarding;
+        let has_anchor = anchor_of(request).is_some();
         let _loan = match &namespace {
             Ok(namespace) if !self.is_small && request.ops.iter().any(is_get) => {
                 let gets = request.ops.iter().filter(|op| is_get(op));
@@ -449,7 +451,7 @@ impl<'a> Write<'a> {
         };
         let (namespace_id, shard, mut step) = loop {
             let refusal = {
-                let checked = match may_forward || !self.is_small {
+                let checked = match may_forward || has_anchor || !self.is_small {
                     true => check(node, namespace, &mut request.clone(), arrived),
                     false => check(node, namespace, request, arrived),
                 };
@@ -474,6 +476,14 @@ impl<'a> Write<'a> {
                     }
                 }
                 Step::Submitted(answer, keys) => match answer.await {
+                    // A node that forwards the write leaves this step to the primary.
+                    Ok(result)
+                        if has_anchor
+                            && result.as_ref().err().is_none_or(Failure::ends_retries) =>
+                    {
+                        let result = result.map(|answer| response(node, shard, answer, &keys));
+                        return anchors::settle(self, request, result).await;
+                    }
                     Ok(Ok(answer)) => return Ok(response(node, shard, answer, &keys)),
                     Ok(Err(failure)) => Step::Failed(failure),
                     Err(_) => Step::Failed(stopping()),
