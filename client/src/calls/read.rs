@@ -17,10 +17,14 @@ use crate::route::CopyOrder;
 use crate::routing::shard_request::{Destination, ShardRequest};
 use crate::transport::stream_item::{ItemWriter, StreamItem};
 use bytes::Bytes;
+use futures::future::try_join_all;
+use std::collections::BTreeMap;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::time::Duration;
+use tokio::time::Instant;
 use understudy_proto::LogPosition;
+use understudy_proto::shard_of_key::shard_index;
 use understudy_proto::v1::{self, stream_answer, stream_item};
 
 /// The freshness that a read requires.
@@ -128,11 +132,35 @@ impl Read {
         Ok((Found::from_wire(wire), expiries))
     }
 
-    /// Sends and retries the read, and updates the session's tokens.
     async fn fetch(&self) -> Result<v1::ReadResponse, Error> {
+        let deadline = self.namespace.shared().deadline(self.deadline);
+        let response = self.fetch_until(deadline).await?;
+        if self.level == ReadLevel::Session && self.token.is_none() && self.keys.len() > 1 {
+            Box::pin(self.check_other_shards(deadline)).await?;
+        }
+        Ok(response)
+    }
+
+    /// A read of several shards carries only the tokens of its coordinator. A read of one key reports `Forked` for each other shard.
+    async fn check_other_shards(&self, deadline: Instant) -> Result<(), Error> {
+        let namespace = &self.namespace;
+        let shards = namespace.cache().get(deadline).await?.shard_count();
+        let index_of = |key: &Bytes| shard_index(key, shards);
+        let coordinator = self.keys.iter().min().map(index_of);
+        let mut others = BTreeMap::from_iter(self.keys.iter().map(|key| (index_of(key), key)));
+        others.retain(|index, _| {
+            Some(*index) != coordinator && namespace.token(*index) != LogPosition::ZERO
+        });
+        let check = |key: &Bytes| namespace.read([key.clone()]).level(ReadLevel::Session);
+        let checks = Vec::from_iter(others.into_values().map(check));
+        try_join_all(checks.iter().map(|it| it.fetch_until(deadline))).await?;
+        Ok(())
+    }
+
+    /// Sends and retries the read, and updates the session's tokens.
+    async fn fetch_until(&self, deadline: Instant) -> Result<v1::ReadResponse, Error> {
         let namespace = &self.namespace;
         let shared = namespace.shared();
-        let deadline = shared.deadline(self.deadline);
         check::name("namespace", namespace.name()).map_err(Error::Invalid)?;
         let bytes = check::keys(&self.keys).map_err(Error::Invalid)?;
         let route = namespace.cache().get(deadline).await?;

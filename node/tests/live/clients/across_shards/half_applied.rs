@@ -1,10 +1,11 @@
 //! Tests the fates and the advice after a forced promotion has lost one part of a transfer.
 
 use super::*;
+use understudy_client::{Error, Namespace};
 use understudy_devcluster::local_cluster::http_get;
 
 /// Promotes a replica of the payee's shard that has missed a transfer, and brings the other replicas back.
-async fn lose_the_credit(bank: &mut Bank) {
+async fn lose_the_credit(bank: &mut Bank, session: &Namespace) {
     let before = json!({"op": "add", "key": payer(), "delta": 500});
     bank.run(&["txn"], &before.to_string());
     bank.cluster.stop_member("node-3").await.unwrap();
@@ -12,7 +13,7 @@ async fn lose_the_credit(bank: &mut Bank) {
         bank.post_transfer("node-1", "rent", 100)["outcome"],
         "applied"
     );
-    bank.run(&["get", &payee()], "");
+    session.get(payee()).await.unwrap();
     for node in &NODES[..2] {
         bank.cluster.kill(node).await.unwrap();
     }
@@ -58,6 +59,25 @@ async fn lose_the_credit(bank: &mut Bank) {
     }
 }
 
+async fn a_session_read_reports_the_fork_of_a_participant(bank: &Bank, session: &Namespace) {
+    let (keys, seen) = ([payer(), payee()], session.token(PAYEE_SHARD));
+    let read = session.read_many(keys.clone()).deadline(TIMEOUT);
+    let result = read.level(understudy_client::ReadLevel::Session).await;
+    assert!(matches!(result, Err(Error::Forked(_))), "{result:?}");
+
+    let pairs = vec![understudy_wire::log_position(seen)];
+    let request = v1::ReadManyRequest {
+        namespace: "bank".to_string(),
+        keys: keys.map(Bytes::from).into(),
+        level: ReadLevel::Session.into(),
+        tokens: [(PAYEE_SHARD, v1::SessionTokens { pairs })].into(),
+        deadline_ms: 30_000,
+        ..v1::ReadManyRequest::default()
+    };
+    let refused = refusal(bank.objects("node-3").await.read_many(request).await);
+    assert_eq!(refused.reason, Reason::Forked);
+}
+
 /// Repeats a lookup while its text names an unreachable shard. The managers list a primary before other nodes reach it, and may
 /// hand its shard over again.
 async fn complete<T>(lookup: impl AsyncFn() -> T, text: fn(&T) -> String) -> T {
@@ -77,7 +97,9 @@ async fn complete<T>(lookup: impl AsyncFn() -> T, text: fn(&T) -> String) -> T {
 async fn following_the_advice_applies_a_lost_part_exactly_once() {
     let mut bank = Bank::start().await;
     bank.allow_transactions().await;
-    lose_the_credit(&mut bank).await;
+    let session = bank.client.namespace("bank");
+    lose_the_credit(&mut bank, &session).await;
+    a_session_read_reports_the_fork_of_a_participant(&bank, &session).await;
     let parts = complete(async || bank.fates("rent"), Value::to_string).await;
     assert_eq!(parts, fates("conflict", "applied"));
     let ask_all =

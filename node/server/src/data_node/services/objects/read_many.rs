@@ -8,6 +8,7 @@ use super::{range, read};
 use crate::data_node::node::{Deadline, Node, to_deadline_ms};
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use prost::Message;
 use std::collections::BTreeMap;
@@ -56,7 +57,7 @@ async fn read_groups(
     check_tokens(&request.tokens, request.level(), namespace.shards)?;
     let groups = group_by_shard(&request.keys, namespace.shards)?;
     if namespace.has_transactions() && request.level() != v1::ReadLevel::Any {
-        return read_snapshot(node, caller, &request, namespace.shards).await;
+        return read_snapshot(node, caller, &request, namespace.shards, groups, deadline).await;
     }
     let gathering = Gathering {
         node,
@@ -114,6 +115,8 @@ async fn read_snapshot(
     caller: &Principal,
     request: &v1::ReadManyRequest,
     shards: u32,
+    groups: BTreeMap<u32, Vec<usize>>,
+    deadline: Deadline,
 ) -> Result<v1::ReadManyResponse, Failure> {
     let (index, _) = wire::shard_of_keys(request.keys.iter(), None, shards, true)?;
     let mut read = v1::ReadRequest {
@@ -122,6 +125,18 @@ async fn read_snapshot(
         ..shard_request(request, index, &[])
     };
     let found = read::attempt(node, caller, &mut read, clock::now()).await?;
+    // The snapshot has checked only its coordinator's tokens. A read of one key reports `FORKED` for each other shard.
+    let unchecked = groups
+        .iter()
+        .filter(|(other, _)| **other != index && request.tokens.contains_key(other));
+    for chunk in Vec::from_iter(unchecked).chunks(CONCURRENCY_MAX) {
+        let checks = chunk.iter().map(|(other, slots)| async {
+            let mut check = shard_request(request, **other, &slots[..1]);
+            check.deadline_ms = deadline.left_ms();
+            read::attempt(node, caller, &mut check, clock::now()).await
+        });
+        try_join_all(checks).await?;
+    }
     Ok(v1::ReadManyResponse {
         objects: found.objects,
         tokens: found
