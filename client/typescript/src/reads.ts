@@ -8,7 +8,7 @@ import { now } from "./clock.js";
 import { NotApplied } from "./errors.js";
 import { Failure } from "./failure.js";
 import { Naming } from "./generated/understudy/v1/naming_pb.js";
-import { Objects } from "./generated/understudy/v1/objects_pb.js";
+import { Objects, ReadLevel } from "./generated/understudy/v1/objects_pb.js";
 import { type Bytes, inRange, toKeyBound, tooLarge } from "./input.js";
 import { decodeObject, type StoredObject } from "./object.js";
 import { toPosition } from "./position.js";
@@ -193,6 +193,8 @@ export class Reader {
       ...(await this.#range(options, call)),
       reverse: Boolean(options.reverse),
       keysOnly: Boolean(options.keysOnly),
+      // Without a level, a page of one key would read all shards, even for a prefix with a tag.
+      level: ReadLevel.PRIMARY,
       limit: inRange("pageSize", options.pageSize ?? 1000, 1, PAGE_SIZE_MAX),
     };
     const { shard, shardCount } = range;

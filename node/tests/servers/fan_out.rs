@@ -290,7 +290,12 @@ async fn a_prefix_with_a_tag_is_read_in_its_shard_only() {
             limit: 1,
             ..tagged
         };
+        let first_key = v1::ScanRequest {
+            level: v1::ReadLevel::Primary.into(),
+            ..probe.clone()
+        };
         assert_eq!(cluster.scan(probe).await.tokens.len(), SHARDS as usize);
+        assert!(cluster.scan(first_key).await.tokens.into_keys().eq([own]));
     })
     .await;
 }

@@ -220,10 +220,11 @@ async fn read_page(
     Ok(page)
 }
 
-/// Returns the prefix that selects the shards. A scan for one key without its value reads all shards, because clients send it to
-/// learn the end of every shard's log from the response's `tokens`.
+/// Returns the prefix that selects the shards. A scan for one key, without its value and without a level, reads all shards.
+/// Libraries send that request to learn the end of every shard's log from the response's `tokens`. Their other scans have a level.
 fn routing_prefix(request: &v1::ScanRequest) -> &[u8] {
-    match request.keys_only && request.limit == 1 {
+    let has_level = request.level() != v1::ReadLevel::Unspecified;
+    match request.keys_only && request.limit == 1 && !has_level {
         true => b"",
         false => &request.prefix,
     }
