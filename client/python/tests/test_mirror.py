@@ -66,6 +66,7 @@ def write_randomly(shop, keys, rng):
                 ("add", [rng.choice([0, 3, -(2**62), 2**62])], {"name": "n", "ttl": ttl}),
                 ("append", ["xy"], {"name": name}),
                 ("expire", [rng.choice([0.001, 2000])], {}),
+                ("persist", [], {}),
                 ("get", [], {}),
             ]
         )

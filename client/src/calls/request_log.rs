@@ -282,7 +282,7 @@ pub(super) fn writes(record: v1::LogRecord) -> impl Iterator<Item = v1::ObjectCh
     let has_effect = !matches!(record.kind(), Kind::Conflict | Kind::Discarded);
     record.changes.into_iter().filter(move |change| {
         let expiry = change.expires_at_ms.or(change.old_expires_at_ms);
-        has_effect && (!change.components.is_empty() || expiry.is_some())
+        has_effect && (!change.components.is_empty() || expiry.is_some() || change.touched)
     })
 }
 

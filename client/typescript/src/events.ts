@@ -93,8 +93,8 @@ export function decodeWatched(change: WatchResponse_Change, prefix: Buffer): Omi
 function decodeChanges(changes: wire.ObjectChange[], prefix: Buffer): ObjectChange[] {
   return changes
     .filter(({ key }) => prefix.equals(key.subarray(0, prefix.length)))
-    .map(decodeObjectChange)
-    .filter(({ components, oldExpiresAt, expiresAt }) => components.length > 0 || oldExpiresAt !== undefined || expiresAt !== undefined);
+    .filter(({ components, oldExpiresAtMs, expiresAtMs, touched }) => components.length > 0 || (oldExpiresAtMs ?? expiresAtMs) !== undefined || touched)
+    .map(decodeObjectChange);
 }
 
 /** Returns the fields that mark a part of a transaction across shards. */

@@ -154,8 +154,7 @@ test("a copy equals a scan after random writes, restarts and a failover", async 
     (all, key) => all.add(key, pick([-3, 0, 5]), { name: "count" }),
     (all, key) => all.append(key, pick(["", "x"]), { name: "log" }),
     (all, key) => all.expire(key, 7_200_000),
-    // The servers report no change for `persist` alone on an object that has no time to live, although its position moves.
-    (all, key) => all.add(key, 1, { name: "count" }).persist(key),
+    (all, key) => all.persist(key),
     (all, key) => all.delete(key),
     (all, key) => all.get(key),
   ];

@@ -8,7 +8,7 @@ pub fn expiry_change_text(change: &v1::ObjectChange) -> Option<String> {
     let is_removal = |it: &v1::ComponentChange| it.new.is_none() && it.added.is_none();
     let has_components = !change.components.is_empty();
     match (change.old_expires_at_ms, change.expires_at_ms) {
-        (None, None) => None,
+        (None, None) => change.touched.then(|| "does not expire".to_string()),
         (Some(old), Some(new)) if old == new && has_components => None,
         (_, Some(new)) => Some(format!("expires at {}", utc(new))),
         (Some(_), None) if has_components && change.components.iter().all(is_removal) => None,

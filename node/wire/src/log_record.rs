@@ -142,6 +142,9 @@ pub fn object_change(change: &ObjectChange) -> v1::ObjectChange {
             .collect(),
         old_expires_at_ms,
         expires_at_ms,
+        touched: change.is_write()
+            && change.visible_components().is_empty()
+            && old_expires_at_ms.or(expires_at_ms).is_none(),
     }
 }
 

@@ -115,9 +115,11 @@ MirrorEvent = Page | Change | Reset | Loaded | Progress
 
 def changes_of(changes: Iterable[types_pb2.ObjectChange], prefix: bytes) -> tuple[ObjectChange, ...]:
     """Converts the changes of keys with the prefix, and omits objects that were only read."""
-    converted = (_object_change(change) for change in changes if change.key.startswith(prefix))
     return tuple(
-        change for change in converted if change.components or change.old_expires_at or change.expires_at
+        _object_change(change)
+        for change in changes
+        if change.key.startswith(prefix)
+        and (change.components or change.old_expires_at_ms or change.expires_at_ms or change.touched)
     )
 
 

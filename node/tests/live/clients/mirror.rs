@@ -32,11 +32,7 @@ async fn write_randomly(shop: &Namespace, rng: &mut StdRng) {
             1 => write.delete(key),
             2 => write.remove_component(key, name),
             3 => write.expire(key, HOUR),
-            4 => {
-                // Without a time to live, `persist` moves only the object's position, which no watch reports.
-                shop.expire(key.clone(), HOUR).await.unwrap();
-                write.persist(key)
-            }
+            4 => write.persist(key),
             5 => write.read(key),
             6 | 7 => write.add(key, "count", rng.random_range(-5..5)),
             8 | 9 => write.append(key, name, value),
@@ -107,6 +103,8 @@ async fn a_copy_is_exact_with_writes_and_restarts_between_pages_and_through_a_fa
     }
     assert!(changes > 0);
     shop.put("a/loaded", "").await.unwrap();
+    // Without a time to live, this changes only the object's position.
+    shop.persist("a/loaded").await.unwrap();
     converge(&mut mirror, &mut copy, scan(&shop, "a/").await).await;
 
     shop.kill_primary("a/1").await.unwrap();

@@ -35,6 +35,7 @@ fn is_write(change: &v1::ObjectChange) -> bool {
     !change.components.is_empty()
         || change.old_expires_at_ms.is_some()
         || change.expires_at_ms.is_some()
+        || change.touched
 }
 
 #[cfg(test)]
