@@ -1,7 +1,7 @@
 //! Deletes a prefix of any size, with one request for each page of a scan.
 //!
-//! Each batch is atomic, the whole deletion is not. A key that is created behind the scan's position may stay, so the deletion ends even
-//! while other clients write.
+//! Each batch is atomic, the whole deletion is not. In each shard, a last request deletes the prefix as a whole, with the keys that were
+//! created behind the scan's position. If these are too many for one request, the shard is scanned again.
 
 use super::prefix_shards::PrefixShards;
 use super::scan::Scan;
@@ -103,23 +103,26 @@ impl DeleteBatches {
     }
 
     /// Deletes the emptied prefix as a whole, so that no orphan brings a key back. Returns the number of
-    /// objects that were created just before.
-    async fn record_prefix(&self, shard: u32) -> Result<u64, Error> {
-        let rest = self.scan(shard).page_size(1).next_page().await?;
-        if rest.is_some_and(|page| !page.objects.is_empty()) {
-            return Ok(0);
-        }
+    /// objects that were created meanwhile, or `None` if they are too many for one request.
+    async fn record_prefix(&self, shard: u32) -> Result<Option<u64>, Error> {
         loop {
             let write = self.namespace.delete_prefix_in(shard, self.prefix.clone());
             match write.copies(self.copies).await {
                 Ok(written) if written.discarded() => {}
-                Ok(written) => return Ok(written.deleted().unwrap_or(0)),
-                Err(error) if self.shards.has_grown(&error).await => return Ok(0),
+                Ok(written) if written.applied() => {
+                    return Ok(Some(written.deleted().unwrap_or(0)));
+                }
+                Ok(_) => break,
+                Err(error) if self.shards.has_grown(&error).await => return Ok(Some(0)),
+                Err(Error::Invalid(failure)) if failure.reason == Reason::TooLarge => break,
                 // The first releases cannot delete a prefix, and a reader may run a deletion that finds nothing.
-                Err(Error::Invalid(_) | Error::Refused(_)) => return Ok(0),
+                Err(Error::Invalid(_) | Error::Refused(_)) => return Ok(Some(0)),
                 Err(error) => return Err(error),
             }
         }
+        // Without a remaining key, the prefix itself is too long, and another scan would not help.
+        let rest = self.scan(shard).page_size(1).next_page().await?;
+        Ok(rest.is_none_or(|page| page.objects.is_empty()).then_some(0))
     }
 
     /// Reads the next page of keys. Returns the number of objects deleted at the end of a shard, or `None` after the last shard.
@@ -135,8 +138,8 @@ impl DeleteBatches {
             None => {
                 let shard = *shard;
                 let deleted = self.record_prefix(shard).await?;
-                self.scan = None;
-                return Ok(Some(deleted));
+                self.scan = deleted.is_none().then(|| (shard, self.scan(shard)));
+                return Ok(deleted.or(Some(0)));
             }
             Some(page) if page.objects.is_empty() => {}
             Some(page) => {

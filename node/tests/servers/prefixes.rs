@@ -53,6 +53,14 @@ async fn prefix_is_deleted_from_all_shards_and_nothing_else_is() {
         assert_eq!(batches.all().await.unwrap(), 29);
         assert_eq!(shop.delete_prefix("pictures").await.unwrap(), 0);
         assert!(shop.get("user{7}/1").await.unwrap().is_some());
+        // The objects that arrive behind the scan are too large for the last request, so the shard is scanned again.
+        let mut batches = shop.delete_prefix_in_batches("user{7}/");
+        assert_eq!(batches.next_batch().await, Ok(Some(10)));
+        for number in 0..9 {
+            let key = format!("user{{7}}/0/{number}");
+            shop.put(key, picture.clone()).await.unwrap();
+        }
+        assert_eq!(batches.all().await, Ok(9));
     })
     .await;
 }

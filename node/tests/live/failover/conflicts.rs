@@ -254,7 +254,11 @@ async fn a_deletion_in_batches_counts_against_a_cut_off_write() {
     orders.put("cart/1", "cut off").await.unwrap();
     cluster.kill(&primary).await.unwrap();
     serving::restart(&mut cluster, &other, TIMEOUT).await;
-    assert_eq!(orders.delete_prefix_in_batches("cart/").all().await, Ok(0));
+    orders.put("cart/3", "scanned").await.unwrap();
+    let mut batches = orders.delete_prefix_in_batches("cart/");
+    assert_eq!(batches.next_batch().await, Ok(Some(1)));
+    orders.put("cart/2", "behind the scan").await.unwrap();
+    assert_eq!(batches.all().await, Ok(1));
     serving::restart(&mut cluster, &primary, TIMEOUT).await;
     until_conflicts(&cluster, 1).await;
 }
