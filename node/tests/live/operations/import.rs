@@ -348,3 +348,14 @@ async fn a_refused_line_of_a_new_import_certainly_did_not_run() {
     let ended = feed(&cluster, &format!("{IMPORT} -n etcd"), lines, 1);
     assert_eq!(summary(&ended)["loaded"], 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn an_object_that_needs_two_requests_is_announced() {
+    let (cluster, _dir) = start(1, "--shards 1").await;
+    let component = |name| json!({ "name": name, "value": "x".repeat(1_000_000) });
+    let album = json!({ "key": "album", "components": (["a", "b", "c", "d", "e"].map(component)) });
+    let messages = feed(&cluster, IMPORT, &format!("{album}\n"), 0).stderr;
+    assert!(messages.contains("line 1 needs two requests"), "{messages}");
+    assert_eq!(objects(&cluster, "album").len(), 5);
+}

@@ -52,6 +52,11 @@ impl Sender {
         let bytes: usize = job.ops.iter().map(Message::encoded_len).sum();
         let (number, mut is_stored) = (job.number, false);
         let second = large_object::split(&mut job.ops);
+        if !second.is_empty() {
+            note!(
+                "note: the object in {what} needs two requests, so readers can see a part of it until the line has run"
+            );
+        }
         let sending = self.run(job, second, &mut is_stored);
         let result = match self.window.send(bytes as u64, sending).await {
             Ok(Some(written)) => outcome(what, &written).map_err(LineError::from),
