@@ -293,6 +293,7 @@ async fn force(
         }
         rows
     });
+    warn_of_large_epoch(namespace, response.epoch);
     // The promotion has begun, so a failure of this lookup must not change the exit status.
     let route = context.namespace().route().await;
     if route.is_ok_and(|route| half_applied::is_possible(&route)) {
@@ -305,4 +306,14 @@ async fn force(
         "the promotion has started and continues by itself; `understudy cluster shards --all` shows when it is done"
     );
     Ok(Exit::Unknown)
+}
+
+/// Each forced promotion in the etcd namespace adds 2^50 to the epoch, and JSON output has epochs as numbers.
+pub fn warn_of_large_epoch(namespace: &str, epoch: u64) {
+    if epoch >> f64::MANTISSA_DIGITS != 0 {
+        note!(
+            "warning: the epochs of '{namespace}' now exceed 2^53, so floating-point numbers round them. \
+             Parse the positions in its JSON output as 64-bit integers. etcd's clients are not affected"
+        );
+    }
 }

@@ -276,9 +276,10 @@ async fn force(
         &preview.state,
         stopped,
     );
-    result
-        .await
-        .map_err(|error| CommandError::of("the promotion", &error))
+    let result = result.await;
+    let response = result.map_err(|error| CommandError::of("the promotion", &error))?;
+    super::promote::warn_of_large_epoch(&shard.namespace, response.epoch);
+    Ok(response)
 }
 
 /// Promotes all chosen replicas. A failure in one shard does not stop the others.
