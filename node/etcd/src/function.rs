@@ -76,9 +76,11 @@ fn etcd(
     let credentials = command.shown.unwrap_or_default();
     let result = validate(&request, command.txn_ops_max)
         .and_then(|()| execute(state, &credentials, &request, timers));
-    let (kind, ops) = match result {
+    let (kind, computed) = match result {
         Ok(result) => result,
-        Err(Abort::Refused(refused)) => (ResponseKind::Refusal(refused.into()), Vec::new()),
+        Err(Abort::Refused(refused)) => {
+            (ResponseKind::Refusal(refused.into()), Computed::default())
+        }
         Err(Abort::Failed(failure)) => return Err(failure),
     };
     let response = Answer { kind: Some(kind) };
@@ -92,9 +94,9 @@ fn etcd(
         ));
     }
     Ok(Computed {
-        is_cleanup: is_cleanup(&request, &ops),
-        ops,
+        is_cleanup: is_cleanup(&request, &computed.ops),
         response: response.encode_to_vec().into(),
+        ..computed
     })
 }
 
@@ -116,15 +118,15 @@ fn execute(
     credentials: &Shown,
     request: &Kind,
     timers: Option<&mut LeaseTimers<'_>>,
-) -> Result<(ResponseKind, Vec<Op>), Abort> {
+) -> Result<(ResponseKind, Computed), Abort> {
     let caller = auth::check(&mut state, credentials, request)?;
     let response = match timers {
         Some(timers) => run_with_timers(&mut state, request, credentials.now_s, timers)?,
         None => run(&mut state, request, credentials.now_s)?,
     };
-    let mut ops = state.into_ops();
-    ops.extend(caller.renewal);
-    Ok((response, ops))
+    let mut computed = state.into_computed();
+    computed.ops.extend(caller.renewal);
+    Ok((response, computed))
 }
 
 /// Rejects requests that are invalid regardless of the state and the caller.

@@ -16,7 +16,7 @@ use crate::tombstone::{self, Tombstone};
 use bytes::Bytes;
 use prost::Message;
 use std::collections::BTreeMap;
-use understudy_protocol::computed::State;
+use understudy_protocol::computed::{Computed, State};
 use understudy_protocol::object::Object;
 use understudy_protocol::request::Op;
 
@@ -37,6 +37,8 @@ pub struct Overlay<'a> {
     hidden: BTreeMap<Bytes, i64>,
     /// The ranges of the command's own tombstone.
     new_tombstone: Vec<Keys>,
+    /// The value for [`Computed::deleted_prefix`].
+    deleted_prefix: Option<Bytes>,
 }
 
 impl<'a> Overlay<'a> {
@@ -51,6 +53,7 @@ impl<'a> Overlay<'a> {
             tombstones: None,
             hidden: BTreeMap::new(),
             new_tombstone: Vec::new(),
+            deleted_prefix: None,
         }
     }
 
@@ -218,8 +221,8 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    /// Returns the operations for the command's record.
-    pub fn into_ops(self) -> Vec<Op> {
+    /// Returns the content of the command's record, without a response.
+    pub fn into_computed(self) -> Computed {
         let mut ops = Vec::with_capacity(self.written.len() + self.internal_ops.len());
         for key in &self.order {
             match &self.written[key] {
@@ -231,6 +234,10 @@ impl<'a> Overlay<'a> {
             ops.push(tombstone::store(&self.new_tombstone, self.next_revision()));
         }
         ops.extend(self.internal_ops);
-        ops
+        Computed {
+            ops,
+            deleted_prefix: self.deleted_prefix,
+            ..Computed::default()
+        }
     }
 }

@@ -44,6 +44,12 @@ impl Overlay<'_> {
         };
         let needs_tombstone = before.is_none();
         let entries = self.with_own_writes(before.unwrap_or_default(), &keys);
+        // The record of a single deleted key shows the whole request.
+        if entries.is_empty() || matches!(keys, Keys::Range(..)) {
+            let (from, to) = keys.bounds();
+            let earlier = self.deleted_prefix.take().unwrap_or_else(|| from.clone());
+            self.deleted_prefix = Some(common_prefix(&earlier, &common_prefix(&from, &to)));
+        }
         if needs_tombstone {
             check_room(self.tombstones()?)?;
             self.new_tombstone.push(keys);
@@ -129,4 +135,8 @@ impl Overlay<'_> {
         }
         entries.into_iter().collect()
     }
+}
+
+fn common_prefix(a: &Bytes, b: &Bytes) -> Bytes {
+    a.slice(..a.iter().zip(b.iter()).take_while(|(a, b)| a == b).count())
 }

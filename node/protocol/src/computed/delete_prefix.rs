@@ -15,6 +15,7 @@ pub(super) fn delete_prefix(prefix: &Bytes, state: &mut dyn State) -> Result<Com
     let ops = objects.into_iter().map(|(key, _)| Op::Delete { key });
     Ok(Computed {
         is_cleanup: true,
+        deleted_prefix: Some(prefix.clone()),
         ops: ops.collect(),
         response,
     })

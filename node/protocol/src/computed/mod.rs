@@ -49,6 +49,9 @@ pub struct Computed {
     /// Whether the operations only delete, or keep small records of what to delete. A nearly full disk then treats them as
     /// a deletion. This decides only whether the request is admitted, before anything is logged.
     pub is_cleanup: bool,
+    /// A prefix of all keys that the request asked to delete, including absent ones. While orphans may return, the record
+    /// names this prefix. An orphan that creates such a key then becomes a conflict, so a wider prefix is safe (I7).
+    pub deleted_prefix: Option<Bytes>,
 }
 
 /// The functions that a primary can call.

@@ -37,13 +37,13 @@ fn rename(input: &Bytes, state: &mut dyn State) -> Result<Computed, Failure> {
     Ok(match plain {
         Some(value) => Computed {
             is_cleanup: true,
+            deleted_prefix: None,
             ops: vec![Op::Delete { key: old }, Op::Put { key: new, value }],
             response: Bytes::from_static(b"moved"),
         },
         None => Computed {
-            is_cleanup: false,
-            ops: Vec::new(),
             response: Bytes::from_static(b"nothing"),
+            ..Computed::default()
         },
     })
 }

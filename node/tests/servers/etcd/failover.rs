@@ -230,6 +230,7 @@ async fn forced_promotion() {
     }
     let lost = caller.revisions.parse("r21");
     assert_eq!(watcher.until_progress(lost).await.len(), 20);
+    caller.call("put login lost").await;
     // The large read makes the deletion write a range tombstone, which the promotion cuts off.
     caller
         .call(&format!("put p1 {}", "v".repeat(1_200_000)))
@@ -237,10 +238,10 @@ async fn forced_promotion() {
     caller.call("txn ? get p q only=keys; delete p q").await;
     assert_eq!(
         watcher
-            .until_progress(caller.revisions.parse("r23"))
+            .until_progress(caller.revisions.parse("r24"))
             .await
             .len(),
-        2
+        3
     );
     let primary_name = primary.name.clone();
     primary.stop().await;
@@ -331,12 +332,16 @@ async fn forced_promotion() {
 
     // The tombstone returns with the old primary, and must not delete what was written since.
     caller.call("put p2 kept").await;
+    // This deletion finds nothing, and still keeps the orphaned put from being applied.
+    caller.call("delete login").await;
     let primary = restart(&primary_name).await;
     until("the orphans are decided", async || {
         let shard = cluster.shards(Some("etcd")).await.ok()?.shards.pop()?;
         shard.open_cuts.is_empty().then_some(())
     })
     .await;
+    let login = caller.call("get login").await;
+    assert!(!login.contains("lost"), "{login}");
     // An operator cannot take the tombstone either.
     let namespace = client.namespace("etcd");
     let page = namespace.conflicts().next_page().await.unwrap().unwrap();

@@ -6,7 +6,6 @@
 
 use super::later_writes::prefix_marker;
 use super::log::Log;
-use crate::computed::DELETE_PREFIX;
 use crate::computed::{Call, Computed, State};
 use crate::object::Object;
 use crate::record::conflict::is_reserved;
@@ -76,6 +75,7 @@ pub fn compute(
         ops,
         response,
         is_cleanup,
+        deleted_prefix,
     } = match checked {
         Ok(computed) => computed,
         Err(failure) => return Ok(Err(failure)),
@@ -84,12 +84,12 @@ pub fn compute(
     if let Err(failure) = check_content(&ops, &preconditions) {
         return Ok(Err(failure));
     }
-    if call.function == DELETE_PREFIX
-        && call.input.len() <= KEY_BYTES_MAX
+    if let Some(prefix) = deleted_prefix
+        && prefix.len() <= KEY_BYTES_MAX
         && log.later_writes().is_kept()
     {
         // Orphans may have created further objects with this prefix.
-        preconditions.push(prefix_marker(&call.input));
+        preconditions.push(prefix_marker(&prefix));
     }
     request.preconditions = preconditions;
     request.ops = ops;
