@@ -51,7 +51,12 @@ pub(super) async fn flush_store(node: &Node, limit: Duration) {
         return;
     }
     let database = node.database.clone();
-    let flush = tokio::task::spawn_blocking(move || database.flush_all());
+    let flush = async {
+        while node.writer.store_dedup_entries() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        tokio::task::spawn_blocking(move || database.flush_all()).await
+    };
     let why = match timeout(limit, flush).await {
         Ok(Ok(Ok(true))) => return,
         Ok(Ok(Ok(false))) => "the disk has too little free space".to_string(),

@@ -12,6 +12,10 @@
 //! Replay skips an unreadable record, and loses only that record's entries. The replica is then damaged, but may be the
 //! only one and keep serving. So the replay adds a mark that keeps the lost requests from running again
 //! (`understudy_protocol::lost_outcomes`).
+//!
+//! A node that stops cleanly flushes all tails, so that only a start after a crash depends on the log. That flush is the
+//! same step as the one before a batch that writes its entries directly: the entries and the removal of their mark are
+//! in one atomic round.
 
 mod tail;
 
@@ -48,6 +52,8 @@ struct Tails {
     by_shard: FxHashMap<ShardId, Tail>,
     /// The shards whose tails hold unflushed entries from at or before the mark. The next round flushes them.
     overdue: BTreeSet<ShardId>,
+    /// True once the node is stopping. The next round flushes all tails, and no new one begins.
+    is_stopping: bool,
     /// The totals over all tails.
     entry_bytes: usize,
     log_bytes: usize,
@@ -73,6 +79,7 @@ impl Default for Tails {
             live: FxHashMap::default(),
             by_shard: FxHashMap::default(),
             overdue: BTreeSet::new(),
+            is_stopping: false,
             entry_bytes: 0,
             log_bytes: 0,
         }
@@ -116,9 +123,15 @@ impl DedupMemtable {
         let tails = self.0.read();
         let is_probe = batches.clone().next().is_none();
         let mut plan = DedupFlush {
-            all_direct: is_probe || !may_defer && tails.by_shard.is_empty(),
+            all_direct: is_probe || tails.is_stopping || !may_defer && tails.by_shard.is_empty(),
             ..DedupFlush::default()
         };
+        if tails.is_stopping {
+            for (shard, tail) in &tails.by_shard {
+                plan.flush(*shard, tail, tail.end, None);
+            }
+            return plan;
+        }
         for shard in &tails.overdue {
             let tail = &tails.by_shard[shard];
             plan.flush(*shard, tail, tail.mark, Some(tail.mark));
@@ -206,6 +219,14 @@ impl DedupMemtable {
                 }
             }
         }
+    }
+
+    /// Makes the next round flush all tails. Returns whether such a round is still needed. A damaged tail prevents the
+    /// flush, because the next start must find the damage again.
+    pub fn stop_deferring(&self) -> bool {
+        let mut tails = self.0.write();
+        tails.is_stopping = tails.by_shard.values().all(|tail| tail.damage.is_none());
+        tails.is_stopping && !tails.by_shard.is_empty()
     }
 
     // ---- opening the store

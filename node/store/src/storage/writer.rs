@@ -105,6 +105,17 @@ impl Writer {
         self.shared.queue.request_probe();
     }
 
+    /// Requests a round that stores the dedup entries that are only in memory, before the process ends. Returns at once,
+    /// with true while that round is outstanding.
+    pub fn store_dedup_entries(&self) -> bool {
+        let is_outstanding =
+            self.state() == State::Writing && self.shared.database.dedup_memtable.stop_deferring();
+        if is_outstanding {
+            self.probe();
+        }
+        is_outstanding
+    }
+
     /// Whether the queue would be at most half full with this many more bytes.
     pub fn has_room_for(&self, bytes: usize) -> bool {
         self.shared.queue.has_room_for(bytes)

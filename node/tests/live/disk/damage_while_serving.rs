@@ -100,6 +100,23 @@ async fn an_only_replica_with_an_unreadable_record_runs_no_retry_twice() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
+async fn after_a_clean_stop_an_unreadable_record_costs_no_idempotency_key() {
+    let (mut cluster, dir, client) = serving::cluster(1, 1, NAMESPACE, 1).await;
+    let objects = client.namespace(NAMESPACE);
+    let pay = |key: &'static str| objects.add("account", "", 1).idempotency_key(key);
+    let marked = || objects.add("paid first", "", 1).idempotency_key("17");
+    let first = marked().await.unwrap();
+    pay("18").await.unwrap();
+    cluster.stop_member("node-1").await.unwrap();
+    flip_record(&dir.path().join("node-1"), "paid first");
+
+    serving::restart(&mut cluster, "node-1", LIMIT).await;
+    assert_eq!(marked().await.unwrap().pair, first.pair);
+    pay("19").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
 async fn corruption_that_a_backup_finds_moves_the_primary() {
     let (cluster, dir, client, broken) = with_a_corrupt_primary().await;
     let backup = dir.path().join("backup");
