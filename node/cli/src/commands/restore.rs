@@ -32,6 +32,7 @@ use understudy_client::proto::failure::Reason;
 use understudy_client::{Class, Cluster, Error, v1};
 use understudy_proto::shell::namespace_command;
 use understudy_protocol::features::Feature;
+use understudy_protocol::tables::ETCD_NAMESPACE;
 use understudy_runtime::config::date;
 
 #[derive(Debug, clap::Args)]
@@ -177,12 +178,23 @@ pub async fn run(args: Args) -> CommandResult {
         Rows::facts(counts.map(|(name, count)| (name, count.to_string())))
     });
     print_problems(&cluster).await;
-    if args.pause_expiry {
-        for namespace in &manifest.namespaces {
+    for namespace in &manifest.namespaces {
+        warn_of_reused_revisions(&namespace.name);
+        if args.pause_expiry {
             note_paused(&namespace.name);
         }
     }
     Ok(Exit::Done)
+}
+
+/// Warns if the namespace was restored for etcd's clients. They cannot notice that its revision has gone back.
+fn warn_of_reused_revisions(namespace: &str) {
+    if namespace == ETCD_NAMESPACE {
+        note!(
+            "warning: etcd revisions since the backup will be used again, so restart all etcd clients; if they have to keep running, delete \
+             the namespace, and restore it with --only {ETCD_NAMESPACE} --bump-revision"
+        );
+    }
 }
 
 fn note_paused(namespace: &str) {

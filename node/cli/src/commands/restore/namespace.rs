@@ -11,6 +11,7 @@ use super::targets::Placer;
 use super::unfinished::with_advice;
 use super::{
     Args, POLL_INTERVAL, PRIMARIES_TIMEOUT, RETRY_ADVICE, failed, note_paused, wait_for_level,
+    warn_of_reused_revisions,
 };
 use crate::backup::{RestorePoint, SavedNamespace, ShardSource, time_text};
 use crate::commands::backup::rate::{RATE_DEFAULT, parse_rate};
@@ -128,6 +129,9 @@ pub async fn run(args: &Args, point: &RestorePoint<'_>, source: &str) -> Command
     let missing = wait_until_writable(&cluster, &namespace, eligible.len()).await;
     report(&context, args, point, &begun, objects, missing, &partial);
     note_settings(&namespace, eligible.len());
+    if bump == 0 {
+        warn_of_reused_revisions(&name);
+    }
     Ok(Exit::Done)
 }
 
