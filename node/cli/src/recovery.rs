@@ -83,6 +83,8 @@ pub struct Recovery {
     pub outdated: Vec<NodeId>,
     /// The namespaces whose growth the recovery cancels.
     pub growing: Vec<String>,
+    /// The namespaces whose unfinished restore the recovery cancels.
+    pub restoring: Vec<String>,
 }
 
 impl Recovery {
@@ -179,6 +181,13 @@ impl Recovery {
         };
         namespaces.retain(|it| it.growth.is_some());
         let growing = namespaces.iter().map(|it| it.name.clone()).collect();
+        let restoring = lost.tables.pending_restores();
+        let restoring = restoring.map(|it| it.reservation.namespace.name.clone());
+        let restoring = restoring
+            .filter(|it| {
+                tables.pending_restore(it).is_none() && tables.namespace_by_name(it).is_none()
+            })
+            .collect();
         let id = new_id(options.id, &lost, &inventories)?;
         let previous = lost.managers.get(&lost.id).cloned().unwrap_or_default();
         let known = managers_known_to_nodes(&report, cluster, &options.connector).await;
@@ -199,6 +208,7 @@ impl Recovery {
             id,
             unreachable,
             growing,
+            restoring,
             outdated: inventories
                 .iter()
                 .filter(|it| it.fence.is_none())

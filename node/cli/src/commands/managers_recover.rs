@@ -86,6 +86,11 @@ pub async fn run(args: Args) -> CommandResult {
     for name in &plan.growing {
         note!("the recovery cancels the growth of namespace '{name}'; start it again afterwards");
     }
+    for name in &plan.restoring {
+        note!(
+            "the recovery cancels the restore of namespace '{name}', whose shards stay on the disks, unused; start it again afterwards"
+        );
+    }
     let without: BTreeSet<u64> = without.collect::<Result<_, _>>()?;
     if plan.is_from_nodes() {
         note!(

@@ -390,6 +390,10 @@ impl Naming {
         self.restores.values().map(|it| &it.reservation.namespace)
     }
 
+    pub(super) fn is_reserved(&self, shard: ShardId) -> bool {
+        self.reserved().any(|it| it.shard_range().contains(&shard))
+    }
+
     pub(super) fn restore_by_name(&self, name: &str) -> Option<&PendingRestore> {
         let mut restores = self.restores.values();
         restores.find(|it| it.reservation.namespace.name == name)
@@ -409,7 +413,7 @@ impl Naming {
         (!is_unknown || self.is_replaced(shard))
             && shard <= self.last_shard
             && shard > ShardId::ZERO
-            && !self.reserved().any(|it| it.shard_range().contains(&shard))
+            && !self.is_reserved(shard)
             && !self.shards.contains_key(&shard)
     }
 }

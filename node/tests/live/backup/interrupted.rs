@@ -1,12 +1,14 @@
 //! Tests that an interrupted restore of one namespace stays invisible, and can be resumed or removed.
 
 use super::one_namespace::{export, fail, succeed};
+use super::run;
 use super::since::create;
+use crate::managers::lost::{run_json, start_manager};
 use crate::polling::{Polling, pause};
 use crate::running::Running;
 use crate::{run_cli, serving};
 use serde_json::Value;
-use understudy_client::Class;
+use understudy_client::{Class, Client};
 use understudy_devcluster::local_cluster::MemberRole;
 use understudy_devcluster::local_cluster::ready::{START_TIMEOUT, wait_healthy};
 use understudy_store::storage::{Database, Options};
@@ -16,13 +18,7 @@ use understudy_store::storage::{Database, Options};
 async fn an_interrupted_restore_is_resumed_or_removed() {
     let (mut cluster, dir, client) = serving::cluster(1, 1, "shop", 2).await;
     let (endpoints, backup) = (cluster.endpoints(), dir.path().join("monday"));
-    // One shard is so large that the throttled restore stores the other one long before it.
-    for number in 0..12 {
-        let put = client
-            .namespace("shop")
-            .put(format!("{{large}}{number}"), "x".repeat(600_000));
-        put.send().await.unwrap();
-    }
+    put_large_objects(&client).await;
     create(&endpoints, &backup, None).await;
     let restore = |name| {
         format!(
@@ -30,24 +26,9 @@ async fn an_interrupted_restore_is_resumed_or_removed() {
             backup.display()
         )
     };
-    let start = |name| {
-        let line = format!("{} --bytes-per-second 1048576", restore(name));
-        let mut command =
-            run_cli::command(&endpoints.join(","), &line.split(' ').collect::<Vec<_>>());
-        Running(command.spawn().unwrap())
-    };
+    let start = |name| start_throttled(&endpoints, &restore(name));
     let [mut resumed, mut removed, killed] = ["resumed", "removed", "killed"].map(start);
-    let unfinished = async || client.cluster().namespaces().await.unwrap().restoring;
-    let polling = Polling::every_ms(20, START_TIMEOUT);
-    while unfinished()
-        .await
-        .iter()
-        .filter(|it| it.stored == 1)
-        .count()
-        < 3
-    {
-        pause!(polling, "each restore stores the small shard");
-    }
+    wait_for_small_shards(&client, 3).await;
     killed.kill();
     succeed(&endpoints, "namespace delete removed").await;
     assert!(!removed.0.wait().unwrap().success());
@@ -75,7 +56,7 @@ async fn an_interrupted_restore_is_resumed_or_removed() {
         (&1.into(), &12.into())
     );
     assert!(export(&endpoints, "resumed").await == export(&endpoints, "shop").await);
-    assert_eq!(unfinished().await, []);
+    assert_eq!(client.cluster().namespaces().await.unwrap().restoring, []);
     let data = cluster.member(&node).unwrap().dir.clone();
     assert_eq!(cluster.stop().await, Vec::<String>::new());
     let store = Database::open(&data, &Options::default()).unwrap();
@@ -84,4 +65,77 @@ async fn an_interrupted_restore_is_resumed_or_removed() {
         2 + 4,
         "the removed restores leave nothing"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn an_interrupted_restore_is_resumed_after_a_recovery_of_the_managers() {
+    let (mut cluster, dir, client) = serving::cluster(1, 1, "shop", 2).await;
+    let (endpoints, backup) = (cluster.endpoints(), dir.path().join("monday"));
+    put_large_objects(&client).await;
+    create(&endpoints, &backup, None).await;
+    let restore = format!("restore {} --only shop --as etcd", backup.display());
+    let interrupted = start_throttled(&endpoints, &restore);
+    wait_for_small_shards(&client, 1).await;
+    interrupted.kill();
+
+    cluster.kill("manager-1").await.unwrap();
+    let old = cluster.member("manager-1").unwrap();
+    let data_dir = format!("--data-dir={}", old.dir.display());
+    let recover = ["cluster", "managers", "recover", &data_dir, "--id=4"];
+    let preview = run(
+        &endpoints,
+        &[&recover[..], &["--without-unlisted"]].concat(),
+    )
+    .await;
+    assert!(
+        preview
+            .stderr
+            .contains("cancels the restore of namespace 'etcd'"),
+        "{}",
+        preview.stderr
+    );
+    run_json(&[&recover[..], &["--yes", "-o", "json"]].concat()).unwrap();
+    let _manager = start_manager(4, &old.dir, old.ports);
+    wait_healthy(&client, 1, START_TIMEOUT).await.unwrap();
+    assert_eq!(
+        client.cluster().namespaces().await.unwrap().restoring.len(),
+        1
+    );
+
+    let resumed = run(&endpoints, &Vec::from_iter(restore.split(' '))).await;
+    assert!(
+        resumed.stderr.contains("restart all etcd clients"),
+        "{}",
+        resumed.stderr
+    );
+    assert!(export(&endpoints, "etcd").await == export(&endpoints, "shop").await);
+}
+
+/// Makes one shard so large that a throttled restore stores the other one long before it.
+async fn put_large_objects(client: &Client) {
+    for number in 0..12 {
+        let put = client
+            .namespace("shop")
+            .put(format!("{{large}}{number}"), "x".repeat(600_000));
+        put.send().await.unwrap();
+    }
+}
+
+fn start_throttled(endpoints: &[String], restore: &str) -> Running {
+    let line = format!("{restore} --bytes-per-second 1048576");
+    let mut command = run_cli::command(&endpoints.join(","), &Vec::from_iter(line.split(' ')));
+    Running(command.spawn().unwrap())
+}
+
+/// Waits until this number of restores have stored their small shard.
+async fn wait_for_small_shards(client: &Client, restores: usize) {
+    let polling = Polling::every_ms(20, START_TIMEOUT);
+    loop {
+        let unfinished = client.cluster().namespaces().await.unwrap().restoring;
+        if unfinished.iter().filter(|it| it.stored == 1).count() == restores {
+            return;
+        }
+        pause!(polling, "each restore stores the small shard");
+    }
 }

@@ -2,7 +2,7 @@
 
 mod descriptor_limit;
 mod discovery;
-mod lost;
+pub mod lost;
 mod membership;
 mod one_left;
 mod rejoin;

@@ -1,6 +1,7 @@
 //! Changes the naming table in a recovery of the managers. The modules in `tables/recovery` decide what changes.
 
-use super::Naming;
+use super::{Namespace, Naming};
+use crate::tables::apply::EPOCH_MARGIN;
 use crate::tables::recovery::{CachedTables, Inventory, Jump};
 use crate::tables::row::ShardRow;
 use std::collections::BTreeSet;
@@ -19,6 +20,25 @@ impl Naming {
         self.lost.retain(|replica| !stores.contains(replica));
     }
 
+    /// Keeps the unfinished restores that have certainly not served a write.
+    ///
+    /// Only the manager's directory lists the restores, and it may be stale. A restore that has finished since may have
+    /// acknowledged writes, which a resumed restore would overwrite. But a restored shard serves only after a replica has
+    /// promised an epoch at least `EPOCH_MARGIN` above the backup's. So a restore is kept if every store has responded, and
+    /// no replica has such a promise. The shard ids of any other restore become unknown, which keeps their replicas.
+    ///
+    /// A kept restore may also have been removed since, and its data deleted. So none of its shards counts as stored.
+    pub fn recover_restores(&mut self, inventories: &[Inventory], is_forced: bool) {
+        self.restores.retain(|_, pending| {
+            pending.stored.clear();
+            let namespace = &pending.reservation.namespace;
+            let may_have_served = (inventories.iter().flat_map(|it| &it.copies))
+                .filter(|held| namespace.shard_range().contains(&held.shard))
+                .any(|held| held.promise.0 >= pending.source.epoch.0 + EPOCH_MARGIN);
+            !(is_forced || may_have_served || self.names.contains_key(&namespace.name))
+        });
+    }
+
     pub fn replace_rows(&mut self, rows: Vec<(ShardId, ShardRow)>) {
         self.shards.extend(rows);
     }
@@ -30,8 +50,6 @@ impl Naming {
         let held = || inventories.iter().flat_map(|it| &it.copies);
         let shards = self.shards.keys().copied().chain(held().map(|it| it.shard));
         self.last_shard = ShardId(jump.id(shards.fold(self.last_shard, ShardId::max).0));
-        // An unfinished restore may have finished since, so its ids become unknown too.
-        self.restores.clear();
         self.unknown = self.ids_without_row();
 
         let namespaces = self.namespaces.keys().copied();
@@ -46,15 +64,21 @@ impl Naming {
         for namespace in self.namespaces.values_mut() {
             (namespace.growth, namespace.revision) = (None, revision);
         }
+        // The revision identifies a restore's attempt, so each gets its own, which no earlier command has.
+        for (offset, pending) in (0..).zip(self.restores.values_mut()) {
+            pending.reservation.namespace.revision = Revision(revision.0 - offset);
+        }
         for row in self.shards.values_mut() {
             (row.children, row.revision) = (None, revision);
         }
     }
 
-    /// Returns the inclusive ranges of shard ids up to the last assigned one that have no row.
+    /// Returns the inclusive ranges of shard ids up to the last assigned one that have no row and no reservation.
     fn ids_without_row(&self) -> Vec<(ShardId, ShardId)> {
+        let reserved = self.reserved().flat_map(Namespace::shard_ids);
+        let known: BTreeSet<ShardId> = self.shards.keys().copied().chain(reserved).collect();
         let (mut gaps, mut next) = (Vec::new(), ShardId::ZERO.next());
-        for shard in self.shards.keys().copied().chain([self.last_shard.next()]) {
+        for shard in known.into_iter().chain([self.last_shard.next()]) {
             if shard > next {
                 gaps.push((next, ShardId(shard.0 - 1)));
             }

@@ -123,6 +123,7 @@ pub fn recover_with(
     let (sessions, bindings) = (&mut tables.sessions, &tables.bindings);
     let sessions_closed = recover_sessions(sessions, bindings, inventories, forced, now_ms);
     naming.recover_modes(inventories, forced);
+    naming.recover_restores(inventories, forced);
     let (shards, unknown) = recover_rows(naming, nodes, &stores, forced, jump);
     tables.advance(directory.revision, inventories, jump);
     tables.bindings.recover(number, managers, tables.revision);

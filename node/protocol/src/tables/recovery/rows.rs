@@ -90,8 +90,8 @@ pub(super) fn recover_rows(
         rows.push((*id, row));
     }
     naming.replace_rows(rows);
-    replicas
-        .retain(|shard, held| held.values().any(|it| it.present) && !naming.is_replaced(*shard));
+    let is_known = |shard| naming.is_replaced(shard) || naming.is_reserved(shard);
+    replicas.retain(|shard, held| held.values().any(|it| it.present) && !is_known(*shard));
     let unknown = replicas.iter().map(|(shard, held)| UnknownShard {
         shard: *shard,
         copies: held.iter().map(replica_report).collect(),

@@ -1,6 +1,6 @@
 //! Tests how the tables restore one namespace beside others.
 
-use super::recovery::MANAGERS;
+use super::recovery::{MANAGERS, holds, known, recovered};
 use super::restore::{NOW, backup, client, clock, empty};
 use super::{DAY, TablesHarness};
 use understudy_proto::ids::*;
@@ -9,6 +9,7 @@ use understudy_protocol::control::message;
 use understudy_protocol::tables::access::{Administrator, Grant, Right, Scope};
 use understudy_protocol::tables::invariants::violations;
 use understudy_protocol::tables::namespace_restore::{RestorePlan, StoredShard};
+use understudy_protocol::tables::recovery::{Inventory, Recovered};
 use understudy_protocol::tables::*;
 
 /// A cluster with one node and the namespace `other`, and a plan to restore one shard as the two shards of `copy`.
@@ -241,19 +242,66 @@ fn the_numbers_of_shards_and_of_unfinished_restores_are_limited() {
     }
 }
 
-#[test]
-fn a_recovery_drops_an_unfinished_restore_and_keeps_its_replicas() {
+/// Returns a world whose restore has stored its shard, and the inventory of its node.
+fn before_a_recovery() -> (World, Namespace, Inventory) {
     let mut world = World::new();
-    world
-        .harness
-        .run(Command::Found {
-            cluster: ClusterId(1),
-        })
-        .unwrap();
+    let cluster = ClusterId(7);
+    world.harness.run(Command::Found { cluster }).unwrap();
     let reserved = world.begin().unwrap();
-    let tables = recovery::recover(world.harness.tables, &[], MANAGERS, NOW + DAY)
+    world.store(&reserved).unwrap();
+    let last = (world.plan.source.epoch.0, 9);
+    let inventory = holds(world.process, reserved.first_shard, last);
+    (world, reserved, inventory)
+}
+
+#[test]
+fn an_unfinished_restore_is_resumed_or_removed_after_a_complete_recovery() {
+    for is_resumed in [true, false] {
+        let (mut world, old, inventory) = before_a_recovery();
+        let Recovered { tables, report } = recovered(&world.harness, &[inventory]);
+        assert_eq!((report.forced, report.unknown), (false, vec![]));
+        world.harness.tables = tables;
+        assert!(world.store(&old).is_err(), "the old command has ended");
+        if is_resumed {
+            world
+                .harness
+                .register("other", world.process.store.0, "a")
+                .unwrap();
+            let reserved = world.begin().unwrap();
+            assert_eq!(reserved.shard_range(), old.shard_range());
+            assert!(world.finish(&reserved).is_err(), "the data may be gone");
+            world.store(&reserved).unwrap();
+            world.finish(&reserved).unwrap();
+        }
+        let tables = &world.harness.tables;
+        assert!(!old.shard_ids().any(|it| tables.shard_is_deleted(it)));
+        world.delete();
+        let tables = &world.harness.tables;
+        assert!(old.shard_ids().all(|it| tables.shard_is_deleted(it)));
+    }
+}
+
+#[test]
+fn a_recovery_drops_a_restore_that_may_have_finished_and_keeps_its_replicas() {
+    let (mut world, reserved, inventory) = before_a_recovery();
+    let directory = world.harness.tables.clone();
+    world.finish(&reserved).unwrap();
+    let finished = &world.harness.tables;
+    let mut sealed = inventory.clone();
+    sealed.copies[0].promise = finished
+        .shard(reserved.first_shard)
         .unwrap()
-        .tables;
-    assert_eq!(tables.pending_restores().count(), 0);
-    assert!(!reserved.shard_ids().any(|it| tables.shard_is_deleted(it)));
+        .begun
+        .unwrap()
+        .epoch;
+    let informed = Inventory {
+        tables: Some(known(finished)),
+        ..inventory
+    };
+    for inventories in [vec![], vec![sealed], vec![informed]] {
+        let recovered = recovery::recover(directory.clone(), &inventories, MANAGERS, NOW + DAY);
+        let tables = recovered.unwrap().tables;
+        assert_eq!(tables.pending_restores().count(), 0);
+        assert!(!reserved.shard_ids().any(|it| tables.shard_is_deleted(it)));
+    }
 }
