@@ -6,7 +6,7 @@ use super::nodes::Nodes;
 use crate::tables::Tables;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use understudy_proto::ids::{NamespaceId, NodeId};
+use understudy_proto::ids::{NamespaceId, NodeId, ShardId};
 
 /// The problems that the running nodes report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,9 +29,9 @@ pub struct NodeProblems {
     /// True if the leader has waited in vain for enough nodes to find the cluster time.
     #[serde(default)]
     pub lacks_time: bool,
-    /// The number of damaged replicas of each node that has any.
+    /// The shards of the damaged replicas, for each node that has any.
     #[serde(default)]
-    pub damaged_copies: BTreeMap<NodeId, usize>,
+    pub damaged_shards: BTreeMap<NodeId, BTreeSet<ShardId>>,
     /// The transactions in doubt of each namespace that has any. `None` if the leader has not reported them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_doubt: Option<BTreeMap<NamespaceId, InDoubt>>,
@@ -50,9 +50,10 @@ impl NodeProblems {
             } else if status.condition() == Condition::StoreUnwell {
                 self.full_or_damaged.insert(node.id);
             }
-            let damaged = status.reports().filter(|it| it.damaged).count();
-            self.damaged_copies
-                .extend((damaged > 0).then_some((node.id, damaged)));
+            for report in status.reports().filter(|it| it.damaged) {
+                let shards = self.damaged_shards.entry(node.id).or_default();
+                shards.insert(report.shard);
+            }
             for (namespace, count) in status.conflicts() {
                 let sum = self.conflicts.entry(*namespace).or_default();
                 *sum = sum.saturating_add(*count);

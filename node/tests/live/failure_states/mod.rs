@@ -4,6 +4,7 @@
 //! The advised commands run in a shell exactly as printed. `make failure_states` runs these tests, which need `promtool`.
 
 mod alerts;
+mod corruption;
 mod members;
 mod operator;
 mod reports;

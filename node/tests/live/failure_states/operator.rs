@@ -67,14 +67,29 @@ impl Operator {
 
     /// Waits until the status advises a command that contains `words`, and returns the command.
     pub async fn advice(&self, words: &str) -> String {
+        let find = |status: &str| {
+            commands_in(status)
+                .find(|it| it.contains(words))
+                .map(String::from)
+        };
+        self.find_in_status(words, find).await
+    }
+
+    /// Waits until the status contains `words`.
+    pub async fn expect_text(&self, words: &str) {
+        self.find_in_status(words, |status| status.find(words))
+            .await;
+    }
+
+    async fn find_in_status<T>(&self, words: &str, find: impl Fn(&str) -> Option<T>) -> T {
         let polling = Polling::every_ms(500, TIMEOUT);
         loop {
             let status = text(&self.try_run("understudy cluster status"));
-            if let Some(command) = commands_in(&status).find(|it| it.contains(words)) {
+            if let Some(found) = find(&status) {
                 println!("{status}");
-                return command.to_string();
+                return found;
             }
-            pause!(polling, "the status does not advise '{words}':\n{status}");
+            pause!(polling, "the status lacks '{words}':\n{status}");
         }
     }
 

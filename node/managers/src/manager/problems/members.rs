@@ -1,4 +1,4 @@
-//! Describes the problems of managers, nodes and their disks.
+//! Describes the problems of managers and nodes.
 
 use super::{Observed, declare_lost_advice, is_away};
 use crate::raft::{Group, recover_command};
@@ -78,19 +78,4 @@ fn nodes_in_use(tables: &Tables) -> BTreeSet<NodeId> {
         row.copies().chain(awaited.copied())
     });
     replicas.map(|replica| replica.node).collect()
-}
-
-pub(super) fn unusable_disks(observed: &Observed<'_>) -> Vec<String> {
-    let name = |id: &NodeId| observed.tables.describe_node(*id);
-    let failed = observed.reported.failed.iter().map(name).map(|name| {
-        format!("the disk of {name} has failed a write: restart the node, and replace the disk if it fails again")
-    });
-    let full = observed.reported.full_or_damaged.iter().map(name).map(|name| {
-        format!("the disk of {name} is full or has an unreadable block, so the node gets no new copies: free some space, or see the node's log")
-    });
-    let damaged = observed.reported.damaged_copies.iter().map(|(id, count)| {
-format!("{count} copies on {} have corrupt data, and wait to be rebuilt from an intact primary; if that does not happen, see \
-             \"When the only replica is damaged\" in docs/operate/repair/disks.md", name(id))
-});
-    failed.chain(full).chain(damaged).collect()
 }

@@ -5,6 +5,7 @@
 //! run the commands as printed.
 
 mod clocks;
+mod disks;
 mod members;
 mod primaries;
 mod replicas;
@@ -41,7 +42,7 @@ type Check = fn(&Observed<'_>) -> Vec<String>;
 const CHECKS: [(&str, Check); 12] = [
     ("managers", members::silent_managers),
     ("nodes", members::unusable_nodes),
-    ("disks", members::unusable_disks),
+    ("disks", disks::unusable_disks),
     ("clocks", clocks::wrong_clocks),
     ("primaries", primaries::missing_primaries),
     ("choices", primaries::needed_promotions),

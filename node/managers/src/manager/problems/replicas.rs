@@ -189,11 +189,11 @@ fn affected(
     })
 }
 
-fn shards_of(namespace: &Namespace, rows: &[&ShardRow]) -> String {
+pub(super) fn shards_of(namespace: &Namespace, rows: &[&ShardRow]) -> String {
     let (total, name) = (namespace.shard_ids().count(), quote(&namespace.name));
     format!("{} of {total} shards of namespace {name}", rows.len())
 }
 
-fn is_running(tables: &Tables, replica: ReplicaId) -> bool {
+pub(super) fn is_running(tables: &Tables, replica: ReplicaId) -> bool {
     node_of(tables, replica).is_some_and(|node| !is_away(node))
 }
