@@ -95,7 +95,9 @@ fn preserve_tables_before_recovery(dir: &Path, new: &CachedTables) -> io::Result
     tracing::warn!(
         ?namespaces,
         ?path,
-        "tables: the recovered managers lack namespaces that this node knew; keeping its old tables"
+        "tables: the recovered managers lack namespaces that this node knew; keeping its old tables. To get these namespaces back, stop all \
+         managers and nodes, copy this file over TABLES, start the nodes, and recover again with --tables-from and this node's name; that \
+         drops the namespaces that were created since the recovery"
     );
     Ok(())
 }

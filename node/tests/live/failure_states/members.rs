@@ -174,6 +174,32 @@ async fn nodes_that_return_after_a_forced_recovery_lead_to_unconditional_advice(
     operator.expect_healthy().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by make failure_states"]
+async fn another_replica_is_promoted_if_the_choice_of_a_recovery_fails() {
+    let mut operator = Operator::start(1, 3, "--shards 1 --mode in_sync").await;
+    let [primary] = operator.nodes();
+    operator.kill("manager-1").await;
+    // Without a running primary the shard needs a failover, and among equal logs the old primary's is chosen.
+    operator.kill(&primary).await;
+    operator.restart(&primary);
+    let old = operator.cluster.member("manager-1").unwrap().dir.display();
+    let recover = format!("understudy cluster managers recover --data-dir {old} --id 4");
+    let polling = Polling::every_ms(200, TIMEOUT);
+    while !operator.run(&recover).contains("To do it") {
+        pause!(polling, "{primary} does not respond");
+    }
+    let recovered = operator.run_and_confirm(&recover);
+    assert!(recovered.contains("may run a second time"), "{recovered}");
+    operator.kill(&primary).await;
+
+    let _recovered = start_as_manager_4(operator.cluster.member("manager-1").unwrap());
+    operator.follow("promote --all").await;
+    operator.run_in_namespace("put key value");
+    operator.restart(&primary);
+    operator.expect_healthy().await;
+}
+
 /// Starts a manager with a new id, in the directory and on the ports of an old one.
 fn start_as_manager_4(old: &Member) -> tokio::process::Child {
     in_background(BINARY.as_ref(), &old.log)

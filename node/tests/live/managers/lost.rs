@@ -224,29 +224,41 @@ async fn one_command_promotes_all_shards_that_wait_for_the_operator() {
 /// Only the missing nodes know the namespace, so their tables are the last record of it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
-async fn a_returning_node_keeps_tables_with_a_namespace_that_the_recovery_missed() {
+async fn the_advice_of_a_returning_node_brings_back_a_namespace_that_the_recovery_missed() {
     let mut lost = Lost::start().await;
     lost.cluster.stop_member("manager-3").await.unwrap();
     lost.make("later", Mode::Lazy).await;
     lost.wait_until_remembered("later").await;
     lost.kill_all().await;
     let dir = lost.dir("node-1");
-    let before = load_tables(&dir).unwrap();
-    let restored = tempfile::tempdir().unwrap();
-    let _manager = lost.recover_without("node-1,node-2,node-3").await;
+    let manager = lost.recover_without("node-1,node-2,node-3").await;
     lost.cluster.restart("node-1").unwrap();
-    let is_copy = |entry: std::fs::DirEntry| {
-        entry
-            .file_name()
-            .to_string_lossy()
-            .starts_with("TABLES.before-")
-            && std::fs::copy(entry.path(), restored.path().join("TABLES")).is_ok()
-            && load_tables(restored.path()).as_ref() == Some(&before)
-    };
+    let log = lost.cluster.member("node-1").unwrap().log.clone();
     let polling = Polling::every_ms(50, START_TIMEOUT);
-    while !std::fs::read_dir(&dir).unwrap().flatten().any(is_copy) {
+    while !std::fs::read_to_string(&log)
+        .unwrap()
+        .contains("copy this file over TABLES")
+    {
         pause!(polling, "node-1 keeps its old tables");
     }
+
+    drop(manager);
+    lost.cluster.kill("node-1").await.unwrap();
+    let mut files = std::fs::read_dir(&dir).unwrap().flatten();
+    let kept = files.find(|it| {
+        it.file_name()
+            .to_string_lossy()
+            .starts_with("TABLES.before-")
+    });
+    std::fs::copy(kept.unwrap().path(), dir.join("TABLES")).unwrap();
+    let _manager = lost.recover_from(&lost.dir("manager-3"), "node-1").await;
+    for node in lost.nodes() {
+        let ready = lost.cluster.wait_member_ready(&node, START_TIMEOUT);
+        ready.await.unwrap();
+    }
+    lost.client = control_client(lost.cluster.endpoints()).await.unwrap();
+    lost.promote_all().await;
+    lost.read_back().await;
 }
 
 /// A cluster whose managers will be lost, and the writes that it acknowledged.
