@@ -80,6 +80,7 @@ async fn an_only_replica_with_an_unreadable_record_runs_no_retry_twice() {
         ] {
             let refused = retry.await;
             assert!(matches!(refused, Err(Error::Expired { .. })), "{refused:?}");
+            assert!(refused.unwrap_err().to_string().contains("--dedup-age-ms"));
         }
         let paid = objects.get("paid by id").await.unwrap().unwrap();
         assert_eq!(paid.counter(""), Some(1));

@@ -66,7 +66,9 @@ impl DedupExpiry {
         id: RequestId,
     ) -> Result<Result<(), Failure>, StoreError> {
         if self.may_be_lost(step, id.client)? {
-            let why = "this shard has lost outcomes on a damaged disk, so it cannot tell whether the request has run; it will not run now";
+            let why = "this shard has lost outcomes on a damaged disk, so it cannot tell whether the request has run; it will not run now. \
+                       New idempotency keys are refused until the lost ones have expired: to end that sooner, lower the namespace's \
+                       --dedup-age-ms to the longest time for which clients retry";
             return Ok(Err(
                 Failure::no(Reason::RequestExpired, why).for_this_attempt(true)
             ));
