@@ -1,4 +1,4 @@
-# Builds the packages of a tag such as v0.3.0, and attaches them to the run. Nothing is published to a registry.
+# Builds the packages of a tag such as v0.4.0, and attaches them to the run. Nothing is published to a registry.
 name: Packages
 
 on:

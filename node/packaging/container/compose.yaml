@@ -3,7 +3,7 @@
 name: understudy
 
 x-container: &container
-  image: ${IMAGE:-understudy:0.3}
+  image: ${IMAGE:-understudy:0.4}
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

@@ -33,7 +33,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: understudy, app.kubernetes.io/component: manager}
       containers:
         - name: manager
-          image: understudy:0.3
+          image: understudy:0.4
           args: [manager]
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}

@@ -33,7 +33,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: understudy, app.kubernetes.io/component: node}
       containers:
         - name: node
-          image: understudy:0.3
+          image: understudy:0.4
           args: [node]
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}

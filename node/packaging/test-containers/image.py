@@ -11,7 +11,7 @@ from pathlib import Path
 from process import run
 
 PACKAGING = Path(__file__).resolve().parent.parent
-TAG = "understudy:0.3"
+TAG = "understudy:0.4"
 
 
 @dataclass

@@ -37,7 +37,7 @@ spec:
               volumeMounts:
                 - {name: backups, mountPath: /backups}
             - name: backup
-              image: understudy:0.3
+              image: understudy:0.4
               args: [backup, next, /backups, --hold, cronjob]
               env:
                 - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}

@@ -16,7 +16,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: recover
-      image: understudy:0.3
+      image: understudy:0.4
       args:
         - cluster
         - managers
