@@ -29,7 +29,10 @@ pub struct NodeProblems {
     /// True if the leader has waited in vain for enough nodes to find the cluster time.
     #[serde(default)]
     pub lacks_time: bool,
-    /// The shards of the damaged replicas, for each node that has any.
+    /// The number of damaged replicas of each node that has any.
+    #[serde(default)]
+    pub damaged_copies: BTreeMap<NodeId, usize>,
+    /// The shards of these replicas. A leader before version 0.4 reports only their number.
     #[serde(default)]
     pub damaged_shards: BTreeMap<NodeId, BTreeSet<ShardId>>,
     /// The transactions in doubt of each namespace that has any. `None` if the leader has not reported them.
@@ -51,6 +54,7 @@ impl NodeProblems {
                 self.full_or_damaged.insert(node.id);
             }
             for report in status.reports().filter(|it| it.damaged) {
+                *self.damaged_copies.entry(node.id).or_default() += 1;
                 let shards = self.damaged_shards.entry(node.id).or_default();
                 shards.insert(report.shard);
             }

@@ -15,8 +15,8 @@ pub(super) fn unusable_disks(observed: &Observed<'_>) -> Vec<String> {
     });
     let unwell = (reported.full_or_damaged.iter()).map(|id| full_or_damaged_store(tables, *id));
     let unrepaired = (tables.namespaces()).filter_map(|it| no_intact_replica(observed, it));
-    let damaged = reported.damaged_shards.iter().map(|(id, shards)| {
-        let (count, name) = (shards.len(), tables.describe_node(*id));
+    let damaged = reported.damaged_copies.iter().map(|(id, count)| {
+        let name = tables.describe_node(*id);
         format!("{count} copies on {name} have corrupt data, and wait to be rebuilt from an intact primary")
     });
     failed
@@ -83,4 +83,25 @@ fn no_intact_replica(observed: &Observed<'_>, namespace: &Namespace) -> Option<S
          docs/operate/repair/disks.md describes",
         shards_of(namespace, &rows)
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damage_that_a_leader_of_version_0_3_reports_is_a_problem() {
+        let report =
+            r#"{"full_or_damaged": [], "failed": [], "conflicts": {}, "damaged_copies": {"2": 3}}"#;
+        let problems = unusable_disks(&Observed {
+            tables: &Tables::default(),
+            silent: &[],
+            reported: &serde_json::from_str(report).unwrap(),
+        });
+        assert_eq!(problems.len(), 1);
+        assert!(
+            problems[0].starts_with("3 copies on node 2"),
+            "{problems:?}"
+        );
+    }
 }

@@ -19,7 +19,7 @@ pub(super) fn open_cuts(observed: &Observed<'_>) -> Vec<String> {
             _ => format!("{count} open cuts wait"),
         };
         let name = tables.describe_node(replica.node);
-        if observed.reported.damaged_shards.contains_key(&replica.node) && !is_down(tables, replica)
+        if observed.reported.damaged_copies.contains_key(&replica.node) && !is_down(tables, replica)
         {
             return format!(
                 "{cuts} for {name}, which has corrupt data; if this lasts, stop the node, and give its unreplicated writes up as the status then advises"
