@@ -33,17 +33,39 @@ async fn do_nothing(bank: &Namespace, key: &'static str) {
     call.idempotency_key(key).deadline(TIMEOUT).await.unwrap();
 }
 
+/// Reads a key of every shard first. Then credits the account, if `writes` is true.
+async fn read_widely(bank: &Namespace, key: &'static str, writes: bool) -> Transacted<()> {
+    let account = &account_of(key);
+    let own = shard_index(account.as_bytes(), SHARDS);
+    let call = bank.transact(|transaction| async move {
+        for shard in (0..SHARDS).filter(|shard| *shard != own) {
+            transaction.get(key_in("limit", shard)).await?;
+        }
+        if writes {
+            transaction.add(account.clone(), "", 1);
+        }
+        Ok::<_, Error>(())
+    });
+    call.idempotency_key(key).deadline(TIMEOUT).await.unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_function_takes_effect_once_if_transactions_are_turned_on_before_its_retry() {
     let cluster = Bank::start().await;
     let bank = &cluster.client.namespace("bank");
     let calls = [("skipped", 0), ("plain", 0), ("contended", 2)];
-    for (key, stale_runs) in calls {
+    let wide = ["wide-1", "wide-2", "wide-3"];
+    for (key, stale_runs) in calls.into_iter().chain(wide.map(|key| (key, 0))) {
         assert_ne!(credit(bank, key, stale_runs).await, Transacted::Duplicate);
     }
     cluster.allow_transactions().await;
     do_nothing(bank, "skipped").await;
+    for key in wide {
+        read_widely(bank, key, false).await;
+        let retried = read_widely(bank, key, true).await;
+        assert_eq!(retried, Transacted::Duplicate, "{key}");
+    }
     assert_ne!(credit(bank, "later", 2).await, Transacted::Duplicate);
     for key in ["skipped", "plain", "contended", "later"] {
         for _ in 0..2 {

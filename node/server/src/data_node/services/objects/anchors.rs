@@ -6,13 +6,13 @@
 //!
 //! # Why at most one slot takes effect
 //!
-//! The anchor's primary says "no effect" only after both shards have stored an outcome without effect under the slot's id. No
-//! write can run under that id in either shard afterwards. So every call reaches the one slot that was applied. A write that
-//! is applied needs no further step, because its participants have checked the id.
+//! The anchor's primary says "no effect" only after every shard of the write has stored an outcome without effect under the
+//! slot's id. No write can run under that id in these shards afterwards. So every write that names the shard of an applied slot
+//! stops at that slot. A write that is applied needs no further step, because its participants have checked the id.
 
 use super::write::Write;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join_all};
 use std::collections::BTreeMap;
 use understudy_proto::failure::{Applied, Failure, Reason};
 use understudy_proto::shard_of_key::{ANCHOR_PREFIX, shard_index};
@@ -21,6 +21,8 @@ use understudy_wire as wire;
 
 type Response = Result<v1::ExecuteResponse, Failure>;
 
+/// The number of shards in which a slot is closed at a time.
+const CONCURRENCY_MAX: usize = 16;
 const FIRST_APPLIED: &str = "first_applied";
 
 /// Returns the anchor, if the write has one. The libraries test it with a bound, so the writes of [`close`] have none.
@@ -57,18 +59,15 @@ pub(super) fn settle<'a>(
         };
         let shards = write.node.namespace(&request.namespace)?.shards;
         let anchor = anchor_of(request).expect("the caller has checked that");
+        // A retry's function may name more shards than the call from before the setting, so each of them is asked.
         let others = keys_in_other_shards(request, anchor, shards);
+        for keys in others.chunks(CONCURRENCY_MAX) {
+            try_join_all(keys.iter().map(|key| close(write, request, key, false))).await?;
+        }
         if is_closed_here {
-            // Without the setting, a function's keys were in one shard. After a growth, each new shard has its outcomes.
-            if let Some(key) = others.first() {
-                close(write, request, key, false).await?;
-            }
             return response;
         }
         // The anchor's shard is last, so that it never says "no effect" while a participant may have applied a part.
-        for key in others {
-            close(write, request, key, false).await?;
-        }
         close(write, request, anchor, true).await?;
         response.map_err(|failure| failure.with(FIRST_APPLIED, "no"))
     })
