@@ -164,7 +164,7 @@ def test_namespace_commands_through_a_node_have_the_callers_permissions(certs, s
     assert client("owner").delete_namespace(key[1:-1])
 
 
-def test_a_prefix_grant_is_enough_for_locks_and_mirrors(certs, secure_node, connect, key, monkeypatch):
+def test_a_prefix_grant_is_enough_for_every_recipe(certs, secure_node, connect, key, monkeypatch):
     monkeypatch.setattr("understudy_client._reads.PAGE_OBJECTS", 1)
     token, prefix = (certs.parent / "worker.token").read_text(), f"jobs/{key}"
     shop = connect(secure_node, tls=Tls(certs / "ca.crt"), token=token).namespace("shop")
@@ -175,6 +175,8 @@ def test_a_prefix_grant_is_enough_for_locks_and_mirrors(certs, secure_node, conn
 
     eventually(is_granted)
     assert shop.lock(prefix, timeout=30).acquire().release()
+    with pytest.raises(ZeroDivisionError):
+        shop.transact(lambda _: 1 / 0, idempotency_key=key)
     shop.transaction().put(prefix + "a", "v").put(prefix + "b", "v").commit()
     events = shop.mirror(prefix)
     assert isinstance(next(events), Page)

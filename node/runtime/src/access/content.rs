@@ -63,7 +63,13 @@ impl NeedsRights for v1::ExecuteRequest {
                 Some(op::Kind::Get(_)) => Right::Read,
                 _ => Right::Write,
             };
-            require(right, key_of(each).map_or(&b""[..], |key| key))?;
+            let key = key_of(each).map_or(&b""[..], |key| key);
+            // A function that names no key gets its anchor, under a condition that never holds.
+            let is_tested = || self.preconditions.last().is_some_and(|it| it.key == key);
+            match right == Right::Read && key.starts_with(ANCHOR_PREFIX) && is_tested() {
+                true => rights.require(right, Resource::Namespace { namespace })?,
+                false => require(right, key)?,
+            }
             // A subscriber to the object gets the file that it refers to, even if another client published that file.
             if refers_to_file(each) {
                 require(Right::Write, APART_PREFIX.as_bytes())?;
@@ -277,6 +283,10 @@ mod tests {
         assert_allowed(&execute(&["a/1"], &[anchor]), true);
         assert_allowed(&execute(&[anchor], &[]), false);
         assert_allowed(&execute(&[], &[anchor]), false);
+        let mut probe = execute(&[anchor], &[anchor]);
+        assert_allowed(&probe, true);
+        probe.namespace = "another".to_string();
+        assert_allowed(&probe, false);
         assert_allowed(&execute(&["a/1"], &["b"]), false);
         assert_allowed(&execute(&[], &[]), false);
         for (function, input, expected) in [
