@@ -1,7 +1,8 @@
 //! Deletes a prefix of any size, with one request for each page of a scan.
 //!
 //! Each batch is atomic, the whole deletion is not. In each shard, a last request deletes the prefix as a whole, with the keys that were
-//! created behind the scan's position. If these are too many for one request, the shard is scanned again.
+//! created behind the scan's position. If these are too many for one request, the shard is scanned again. After
+//! [`SCANS_MAX`] scans they stay, so that the deletion ends even if other clients write faster.
 
 use super::prefix_shards::PrefixShards;
 use super::scan::Scan;
@@ -11,6 +12,8 @@ use crate::object::{OpResult, Outcome};
 use bytes::Bytes;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::limits::OPS_PER_REQUEST_MAX;
+
+const SCANS_MAX: u32 = 3;
 
 /// The deletion of a prefix in batches.
 #[derive(Debug)]
@@ -23,6 +26,8 @@ pub struct DeleteBatches {
     shards: PrefixShards,
     /// The current shard, and its scan.
     scan: Option<(u32, Scan)>,
+    /// The number of finished scans of the current shard.
+    scans: u32,
     /// Keys that were scanned but not yet deleted. The last batch is deleted next.
     batches: Vec<Vec<Bytes>>,
 }
@@ -37,6 +42,7 @@ impl Namespace {
             prefix,
             copies: 0,
             scan: None,
+            scans: 0,
             batches: Vec::new(),
         }
     }
@@ -130,6 +136,7 @@ impl DeleteBatches {
         if self.scan.is_none() {
             let next = self.shards.next().await?;
             self.scan = next.map(|shard| (shard, self.scan(shard)));
+            self.scans = 0;
         }
         let Some((shard, scan)) = &mut self.scan else {
             return Ok(None);
@@ -138,7 +145,9 @@ impl DeleteBatches {
             None => {
                 let shard = *shard;
                 let deleted = self.record_prefix(shard).await?;
-                self.scan = deleted.is_none().then(|| (shard, self.scan(shard)));
+                self.scans += 1;
+                let is_done = deleted.is_some() || self.scans == SCANS_MAX;
+                self.scan = (!is_done).then(|| (shard, self.scan(shard)));
                 return Ok(deleted.or(Some(0)));
             }
             Some(page) if page.objects.is_empty() => {}

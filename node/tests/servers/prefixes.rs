@@ -61,6 +61,22 @@ async fn prefix_is_deleted_from_all_shards_and_nothing_else_is() {
             shop.put(key, picture.clone()).await.unwrap();
         }
         assert_eq!(batches.all().await, Ok(9));
+        // A client that replaces every deleted object does not keep the deletion from ending.
+        let mut batches = shop.delete_prefix_in_batches("user{7}/");
+        let mut deleted = 0;
+        loop {
+            for key in (0..9).map(|number| format!("user{{7}}/0/{number}")) {
+                if shop.get(key.clone()).await.unwrap().is_none() {
+                    shop.put(key, picture.clone()).await.unwrap();
+                }
+            }
+            match batches.next_batch().await.unwrap() {
+                Some(more) => deleted += more,
+                None => break,
+            }
+            assert!(deleted <= 3 * 9, "the deletion does not end");
+        }
+        assert_eq!(deleted, 3 * 9);
     })
     .await;
 }
