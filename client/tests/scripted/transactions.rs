@@ -137,9 +137,11 @@ async fn a_client_with_an_outdated_route_is_redirected_and_still_reads_a_snapsho
     set_routes(&servers, true);
     tokio::time::sleep(ROUTE_OUTDATED).await;
     assert_eq!(request_sizes(&shop, ReadLevel::Session).await, [2, 2]);
+    shop.get("d").await.unwrap();
     let [first, second] = reads();
     assert_eq!(request_sizes(&shop, ReadLevel::Session).await, [2, 2]);
-    assert_eq!(reads(), [first, second + 1]);
+    // The second server reads both keys, and the first one checks the session's token for its shard.
+    assert_eq!(reads(), [first + 1, second + 1]);
 }
 
 #[tokio::test]

@@ -46,7 +46,7 @@ impl Row {
         };
         let line = |name, own: &[Measured], reference: &[Measured]| {
             let cells = figures.iter();
-            let cells = cells.map(|figure| cell(*figure, own, ratio(*figure, reference, own)));
+            let cells = cells.map(|figure| cell(figure, own, ratio(figure, reference, own)));
             Line {
                 name,
                 cells: cells.collect(),
