@@ -29,6 +29,7 @@ const SYSTEM_TOOLS: &[&str] = &[
     "mktemp",
     "perf",
     "printf",
+    "python3",
     "rclone",
     "rm",
     "sed",

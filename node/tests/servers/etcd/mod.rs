@@ -89,6 +89,8 @@ async fn run_enabled(test: impl AsyncFnOnce(&[String; 4])) {
     let policy = NamespacePolicy {
         mode: Mode::InSync.into(),
         shards: 1,
+        // As `etcd enable` sets it. A large deletion would push earlier revisions out of the default log.
+        log_bytes: 1 << 30,
         ..NamespacePolicy::default()
     };
     Box::pin(run(async |addresses, _| {
