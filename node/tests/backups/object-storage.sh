@@ -3,7 +3,8 @@
 # from the bucket as the manual describes.
 #   bash node/tests/backups/object-storage.sh PROGRAM
 source "$(dirname "${BASH_SOURCE[0]}")/cluster.sh"
-port=${PORT:-26500}
+# SeaweedFS also listens 10,000 above its ports, which must stay below the ports of outgoing connections.
+port=${PORT:-22500}
 unit=$root/node/packaging/systemd/understudy-backup@.service
 
 export STATE_DIRECTORY=$work/state BACKUP_REMOTE=remote:backups/main BACKUP_FLAGS=
@@ -17,7 +18,7 @@ start_storage() {
     weed server -ip=127.0.0.1 -ip.bind=127.0.0.1 -dir=storage -s3 -s3.config=s3.json -s3.port=$((port + 40)) -master.port=$((port + 41)) \
         -volume.port=$((port + 42)) -filer.port=$((port + 43)) -master.volumeSizeLimitMB=32 -volume.max=100 >>storage.log 2>&1 &
     servers+=($!)
-    soon rclone copyto s3.json remote:backups/probe --ignore-times
+    soon rclone copyto s3.json remote:backups/probe --ignore-times --retries 1 --low-level-retries 1
 }
 
 # Like systemd, stops at the first command that fails.
