@@ -475,7 +475,11 @@ fn last_reported_state_is_the_current_one() {
     let dir = tempfile::tempdir().unwrap();
     let once = Arc::new(Mutex::new(None));
     let of_hook = once.clone();
-    let hook: Hook = Arc::new(move |_| of_hook.lock().unwrap().take().map_or(Ok(()), Err));
+    // The previous round may still reach `Reported`, which ignores an error.
+    let hook: Hook = Arc::new(move |stage| match stage {
+        Stage::Taken => of_hook.lock().unwrap().take().map_or(Ok(()), Err),
+        _ => Ok(()),
+    });
     let (_, node) = on_a_quick_disk(dir.path(), hook);
     let _late = node.writer.submitter(SlowSink);
     let (_other, reports) = submitter(&node.writer);
