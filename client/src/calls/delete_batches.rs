@@ -28,6 +28,7 @@ pub struct DeleteBatches {
     scan: Option<(u32, Scan)>,
     /// The number of finished scans of the current shard.
     scans: u32,
+    unfinished_shards: Vec<u32>,
     /// Keys that were scanned but not yet deleted. The last batch is deleted next.
     batches: Vec<Vec<Bytes>>,
 }
@@ -43,6 +44,7 @@ impl Namespace {
             copies: 0,
             scan: None,
             scans: 0,
+            unfinished_shards: Vec::new(),
             batches: Vec::new(),
         }
     }
@@ -53,6 +55,12 @@ impl DeleteBatches {
     pub fn copies(mut self, copies: u32) -> DeleteBatches {
         self.copies = copies;
         self
+    }
+
+    /// Returns the shards in which other clients have added keys faster than the deletion removed them. Keys with the prefix remain
+    /// there, and an orphaned write may still create one. Stop the writers, and repeat the deletion.
+    pub fn unfinished_shards(&self) -> &[u32] {
+        &self.unfinished_shards
     }
 
     /// Deletes all remaining batches, and returns the number of their objects.
@@ -147,6 +155,9 @@ impl DeleteBatches {
                 let deleted = self.record_prefix(shard).await?;
                 self.scans += 1;
                 let is_done = deleted.is_some() || self.scans == SCANS_MAX;
+                if is_done && deleted.is_none() {
+                    self.unfinished_shards.push(shard);
+                }
                 self.scan = (!is_done).then(|| (shard, self.scan(shard)));
                 return Ok(deleted.or(Some(0)));
             }

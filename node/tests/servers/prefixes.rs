@@ -77,6 +77,10 @@ async fn prefix_is_deleted_from_all_shards_and_nothing_else_is() {
             assert!(deleted <= 3 * 9, "the deletion does not end");
         }
         assert_eq!(deleted, 3 * 9);
+        assert_eq!(batches.unfinished_shards().len(), 1);
+        let mut batches = shop.delete_prefix_in_batches("user{7}/");
+        while batches.next_batch().await.unwrap().is_some() {}
+        assert!(batches.unfinished_shards().is_empty());
     })
     .await;
 }

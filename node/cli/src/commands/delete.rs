@@ -161,7 +161,7 @@ async fn delete_in_batches(
     loop {
         match batches.next_batch().await {
             Ok(Some(more)) => deleted += more,
-            Ok(None) => return Ok(deleted),
+            Ok(None) => break,
             Err(error) => {
                 drop(progress);
                 if deleted > 0 {
@@ -172,6 +172,13 @@ async fn delete_in_batches(
         }
         progress.update(|| format!("{deleted} objects deleted"));
     }
+    drop(progress);
+    for shard in batches.unfinished_shards() {
+        note!(
+            "warning: keys with the prefix remain in shard {shard}, because clients add them faster than they are deleted; stop the writers, and run the command again"
+        );
+    }
+    Ok(deleted)
 }
 
 /// Converts the error of a prefix deletion, which has no request id to retry with.
