@@ -135,6 +135,13 @@ def test_a_retry_learns_the_outcome_without_another_run(proxy, proxied, bank, ke
     assert bank.get(key + "b").value == 70
 
 
+def test_a_probe_names_every_key_that_was_read(proxy, proxied, key):
+    keys = [f"{number}/{key[1:-1]}".encode() for number in range(8)]
+    assert proxied.transact(lambda it: it.get_many(keys), idempotency_key=key).value == [None] * 8
+    probe = [request for request in proxy.requests if isinstance(request, ExecuteRequest)][-1]
+    assert [condition.key for condition in probe.preconditions[:-1]] == keys
+
+
 def test_a_server_without_first_applied_leaves_the_outcome_unknown(node, connect):
     node.script.append(error("REQUEST_ID_REUSED"))
     with pytest.raises(OutcomeUnknown):

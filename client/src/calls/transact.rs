@@ -250,7 +250,10 @@ impl Slots {
                 Some(commit) => (commit, 0),
                 None => {
                     let key = run.first_key.clone().unwrap_or(anchor.clone());
-                    (run.namespace.transaction().read(key), 1)
+                    let probe = run.namespace.transaction().read(key);
+                    // A call from before the setting `transactions` may have used the slot in the shard of any of these keys.
+                    let tested = run.keys_read().filter(|_| self.anchor.is_some()).cloned();
+                    (tested.fold(probe, Write::if_absent), 1)
                 }
             };
             let write = write.if_component_at_least(anchor, self.nonce.clone(), bound);

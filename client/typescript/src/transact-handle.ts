@@ -101,6 +101,11 @@ export class Run {
     return this.#firstRead ?? this.writes.content.ops[0]?.kind.value.key;
   }
 
+  /** The keys whose reads have succeeded. */
+  get keysRead(): Buffer[] {
+    return this.#loaded.flat().map(({ key }) => key);
+  }
+
   buffer(): Transaction {
     if (this.#hasEnded) throw new NotApplied({ reason: "NOT_ALLOWED", message: "the handle was used after its function had ended; is an await missing?" });
     return this.writes;

@@ -60,6 +60,8 @@ class Chain {
   send(transaction: Transaction, run: Run, isProbe: boolean, call: Call): Promise<Written> {
     const first = run.firstKey ?? this.#anchor;
     if (isProbe) transaction.get(first);
+    // A call from before the setting `transactions` may have used the slot in the shard of any of these keys.
+    if (isProbe && !this.isInOneShard) for (const key of run.keysRead) transaction.ifAbsent(key);
     if (keysOf(transaction.content).some((key) => key.compare(this.#anchor) < 0)) {
       throw invalid("key", "must not begin with 16 zero bytes in a transaction with an idempotency key");
     }

@@ -88,6 +88,12 @@ test("a failed read ends the call, even if the function catches its error", asyn
   assert.deepEqual(requests.execute.map(({ ops }) => ops.map(({ kind }) => kind.case)), [["get"]]);
 });
 
+test("a probe names every key that was read", async (t) => {
+  const { shop, requests } = await startFake(t, { read: absent, execute: () => refusal("REQUEST_ID_REUSED", { first_applied: "yes" }) });
+  assert.equal((await shop.transact((tx) => tx.getMany(["a", "b"]), { idempotencyKey: "key" })).duplicate, true);
+  assert.deepEqual(requests.execute[0].preconditions.slice(0, -1).map(({ key }) => `${key}`), ["a", "b"]);
+});
+
 for (const transactions of [true, false]) {
   test(`a key takes effect once, ${transactions ? "with" : "without"} transactions across shards`, async (t) => {
     const { namespace, loseNextResponse } = await testNamespace(t, { transactions, shards: 8 });

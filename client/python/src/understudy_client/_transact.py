@@ -180,7 +180,12 @@ class _Call:
         else:
             # This *probe* never applies, but gets the outcome of the slot.
             first = next((key for key in keys if key >= lowest), anchor)
-            builder = Builder().get(first).if_at_least(anchor, 1, name=self._nonce)
+            builder = Builder().get(first)
+            # A call from before the setting `transactions` may have used the slot in any of these shards.
+            for key in result.run._found:
+                if not self._has_moved_anchor and key >= lowest:
+                    builder.if_absent(key)
+            builder.if_at_least(anchor, 1, name=self._nonce)
         slot = f"{hashlib.sha256(self._key).hexdigest()}/{self._slot}"
         return Write(self._scope, builder, slot, can_lose_response=result.commits)
 

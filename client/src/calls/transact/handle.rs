@@ -159,10 +159,12 @@ impl Run {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
+    pub fn keys_read(&self) -> impl Iterator<Item = &Bytes> {
+        self.objects.keys()
+    }
+
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.objects
-            .keys()
-            .chain(self.ops.iter().filter_map(op_key))
+        self.keys_read().chain(self.ops.iter().filter_map(op_key))
     }
 
     /// Returns the buffered writes with the conditions for the reads, or `None` if nothing was written.

@@ -33,16 +33,25 @@ async fn do_nothing(bank: &Namespace, key: &'static str) {
     call.idempotency_key(key).deadline(TIMEOUT).await.unwrap();
 }
 
-/// Reads a key of every shard first. Then credits the account, if `writes` is true.
-async fn read_widely(bank: &Namespace, key: &'static str, writes: bool) -> Transacted<()> {
+#[derive(Clone, Copy)]
+enum LastStep {
+    Nothing,
+    ReadAccount,
+    CreditAccount,
+}
+
+/// Reads a key of every shard except for that of the account, and then takes the last step.
+async fn read_widely(bank: &Namespace, key: &'static str, last: LastStep) -> Transacted<()> {
     let account = &account_of(key);
     let own = shard_index(account.as_bytes(), SHARDS);
     let call = bank.transact(|transaction| async move {
         for shard in (0..SHARDS).filter(|shard| *shard != own) {
             transaction.get(key_in("limit", shard)).await?;
         }
-        if writes {
-            transaction.add(account.clone(), "", 1);
+        match last {
+            LastStep::Nothing => {}
+            LastStep::ReadAccount => drop(transaction.get(account.clone()).await?),
+            LastStep::CreditAccount => transaction.add(account.clone(), "", 1),
         }
         Ok::<_, Error>(())
     });
@@ -62,9 +71,11 @@ async fn a_function_takes_effect_once_if_transactions_are_turned_on_before_its_r
     cluster.allow_transactions().await;
     do_nothing(bank, "skipped").await;
     for key in wide {
-        read_widely(bank, key, false).await;
-        let retried = read_widely(bank, key, true).await;
-        assert_eq!(retried, Transacted::Duplicate, "{key}");
+        read_widely(bank, key, LastStep::Nothing).await;
+        for last in [LastStep::ReadAccount, LastStep::CreditAccount] {
+            let retried = read_widely(bank, key, last).await;
+            assert_eq!(retried, Transacted::Duplicate, "{key}");
+        }
     }
     assert_ne!(credit(bank, "later", 2).await, Transacted::Duplicate);
     for key in ["skipped", "plain", "contended", "later"] {
