@@ -60,8 +60,9 @@ class Scene:
                 self.responses[node, kind, type(error).__name__] += 1
             await asyncio.sleep(PAUSE_S)
 
-    def require_served(self, node: str, kind: str) -> None:
-        require(self.responses[node, kind, "200"], f"no {kind} of the neighbour succeeded at {node}")
+    def require_served(self, node: str, *kinds: str) -> None:
+        is_served = any(self.responses[node, kind, "200"] for kind in kinds)
+        require(is_served, f"no {' or '.join(kinds)} of the neighbour succeeded at {node}")
         invalid = [it for it in self.responses if it[2] in ("400", "404")]
         require(not invalid, f"the neighbour's requests are invalid: {invalid}")
 
@@ -174,8 +175,9 @@ async def flood(scene: Scene) -> AsyncIterator[None]:
     ]
     async with running(scene.repeat(node, *it) for it in requests for node in (PRIMARY, FORWARDER)):
         yield
+    # The kinds share the neighbour's part of the memory, so a node may refuse every request of one kind.
     for node in PRIMARY, FORWARDER:
-        scene.require_served(node, "get")
+        scene.require_served(node, "get", "read", "scan")
 
 
 @asynccontextmanager
