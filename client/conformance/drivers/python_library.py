@@ -191,6 +191,8 @@ class Driver:
         try:
             self._locks[command["id"]] = lock.acquire()
         except understudy.NotApplied as error:
+            if error.reason == "DEADLINE_PASSED" and timeout is not None:
+                return {"token": None, "unavailable": str(error)}
             if error.reason != "LOCK_TIMEOUT":
                 raise
             return {"token": None}

@@ -267,7 +267,12 @@ impl Driver {
         let ttl = Duration::from_millis(number(command, "ttl_ms")?);
         let acquire = namespace.lock(bytes(command, "key")?).ttl(ttl);
         let lock = match command["timeout_ms"].as_u64() {
-            Some(ms) => acquire.timeout(Duration::from_millis(ms)).await?,
+            Some(ms) => match acquire.timeout(Duration::from_millis(ms)).await {
+                Err(error @ Error::Unavailable(_)) => {
+                    return Ok(json!({ "token": null, "unavailable": error.to_string() }));
+                }
+                result => result?,
+            },
             None => Some(acquire.await?),
         };
         let Some(lock) = lock else {

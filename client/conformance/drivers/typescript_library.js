@@ -139,7 +139,9 @@ const commands = {
       locks.set(command.id, lock);
       return { token: positionText(lock.token), owner: Buffer.from(lock.owner).toString("hex") };
     } catch (error) {
-      if (error instanceof NotApplied && error.reason === "LOCK_TIMEOUT") return { token: null };
+      if (!(error instanceof NotApplied) || command.timeout_ms === undefined) throw error;
+      if (error.reason === "LOCK_TIMEOUT") return { token: null };
+      if (error.reason === "DEADLINE_PASSED") return { token: null, unavailable: String(error) };
       throw error;
     }
   },

@@ -68,6 +68,8 @@ async def _times_out(trial: Trial, cluster: Cluster, holder: Driver, waiter: Dri
     for timeout_ms in (0, 200):
         refused = await _lock(waiter, key, LONG_TTL_MS, timeout_ms=timeout_ms)
         expect_equal(f"the token after a timeout of {timeout_ms} ms", refused["token"], None)
+        # Near a timeout above 0, a busy machine can make the last request late.
+        expect(timeout_ms > 0 or "unavailable" not in refused, "another holder is reported as an outage")
     await _expect_stored(cluster, key, await lock)
     await _until_queued(cluster, key, 0, asyncio.Future())
     expect(await _unlock(holder, lock), "the release reports a lost lock")
@@ -172,6 +174,7 @@ async def lost(trial: Trial) -> None:
     cluster = await _cluster(trial)
     holder, waiter = await trial.driver(cluster), await trial.driver(cluster, direct=True)
     await asyncio.gather(_taken_away(trial, cluster, holder), _not_renewed(trial, holder))
+    await _expired_before_response(trial, cluster, holder)
 
     key = trial.new_key()
     first = await _lock(holder, key, SHORT_TTL_MS)
@@ -192,6 +195,27 @@ async def _taken_away(trial: Trial, cluster: Cluster, holder: Driver) -> None:
     expect(not await _unlock(holder, lock), "the release reports that a lost lock was held")
     found = await cluster.store.get(NAMESPACE, key)
     expect(found is not None and not found.expires_at_ms, "the old holder has changed the new owner's lock")
+
+
+async def _expired_before_response(trial: Trial, cluster: Cluster, driver: Driver) -> None:
+    """A single try must report an outage, and neither a lock nor another holder."""
+    key, expired = trial.new_key(), asyncio.Event()
+    trial.script.plan(key, Step(delay_response=expired))
+    lock = _lock(driver, key, SHORT_TTL_MS, timeout_ms=0)
+
+    async def has_expired() -> bool:
+        has_run = any(attempt.has_response for attempt in trial.script.attempts[key])
+        return has_run and await cluster.store.get(NAMESPACE, key) is None
+
+    await eventually("the lock has expired", has_expired)
+    expired.set()
+    response = await lock
+    if trial.script.attempts[key][0].is_refused:
+        # A busy node has refused the delayed attempt, so its retry was in time.
+        await _expired_before_response(trial, cluster, driver)
+        return
+    expect_equal("the token of a lock that has expired", response["token"], None)
+    expect("unavailable" in response, "a late response is reported as another holder")
 
 
 async def _not_renewed(trial: Trial, holder: Driver) -> None:

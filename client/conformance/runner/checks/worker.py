@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from ..cluster import Cluster
-from ..driver import Call, Driver, Json, add, delete, put
+from ..driver import Driver, Json, add, delete, put
 from ..expect import Violation, eventually, expect
 from ..trial import NAMESPACE, SHORT_ATTEMPT_MS, Trial
 
@@ -131,7 +131,7 @@ class Worker:
                 return
             await _pause(WORK_SECONDS)
             call = driver.call("lock", key=claim_key.hex(), ttl_ms=TTL_MS, timeout_ms=0)
-            if await _is_acquired(call):
+            if (await call)["token"] is not None:
                 break
 
         async def is_overtaken() -> bool:
@@ -173,16 +173,6 @@ class Worker:
         is_applied = bool(response["result"] == "applied")
         self.commits[activity] += is_applied
         return is_applied
-
-
-async def _is_acquired(lock: Call) -> bool:
-    try:
-        return (await lock)["token"] is not None
-    except Violation as error:
-        # If the cluster is unavailable until the timeout, Rust returns that error instead of a timeout.
-        if "reports: unavailable:" in str(error):
-            return False
-        raise
 
 
 async def _pause(mean_seconds: float) -> None:
