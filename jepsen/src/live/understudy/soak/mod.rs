@@ -41,8 +41,8 @@ pub struct Soak {
     /// The duration of the run, at least 5m. A day is a thirtieth of it
     #[arg(long, default_value = "60m", value_parser = parse_run_time)]
     time: Duration,
-    /// Operations per second, for all clients together
-    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(100..=20_000))]
+    /// Operations per second, for all clients together. The default is 80 for each processor, from 100 to 500
+    #[arg(long, default_value_t = default_rate(), value_parser = clap::value_parser!(u32).range(100..=20_000))]
     rate: u32,
     /// The days for which idempotency keys are kept. With 30 none is removed, and the run must fail
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=30))]
@@ -56,6 +56,12 @@ pub struct Soak {
     /// The directory that stores the runs, each in its own subdirectory
     #[arg(long, default_value = "store")]
     store: PathBuf,
+}
+
+/// Leaves the machine spare time. A saturated machine sets the rate itself, and the costs of different days are then not comparable.
+fn default_rate() -> u32 {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    (80 * processors).clamp(100, 500) as u32
 }
 
 impl Soak {

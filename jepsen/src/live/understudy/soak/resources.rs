@@ -15,28 +15,32 @@ pub const SAMPLES_PER_DAY: u32 = 10;
 /// A frozen server does not respond.
 const TIMEOUT: Duration = Duration::from_millis(900);
 const MIB: f64 = 1_048_576.0;
+/// The resolution of a process's CPU time.
+const CPU_TICK: Duration = Duration::from_millis(10);
 
 /// The last days are compared with each of these periods, and may cost this factor more. The first period shows what the
 /// faults have left behind. No process restarts after the second has begun, so that period shows leaks.
 const EARLIER_DAYS: [(Range<u32>, f64); 2] = [(3..6, 1.5), (18..22, 1.2)];
 const LAST_DAYS: Range<u32> = 26..DAYS;
 
-/// The name of each figure, and an increase that is too small to count.
-const FIGURES: [(&str, f64); 9] = [
+/// The name of each figure, and an increase that is too small to count. The speed of a shared machine changes during a run, so
+/// the servers' CPU time is judged relative to that of the clients, which run in this process.
+const FIGURES: [(&str, f64); 10] = [
     ("memory of the largest node, MiB", 8.0),
     ("memory of the largest manager, MiB", 8.0),
     ("disk space of all nodes, MiB", 16.0),
     ("disk space of the largest manager, MiB", 16.0),
     ("open files of all servers", 30.0),
-    ("remembered outcomes, thousands", 5.0),
-    ("CPU for an operation, µs", 20.0),
+    ("remembered outcomes, in seconds of load", 10.0),
     ("bytes read for an operation", 2_000.0),
+    ("servers' CPU, in % of the clients'", 2.0),
+    ("servers' CPU for an operation, µs", f64::INFINITY),
     ("operations a second", f64::INFINITY),
 ];
 
 /// Positions in `FIGURES`.
-const PER_OPERATION: [usize; 2] = [6, 7];
-const RATE: usize = 8;
+const PER_OPERATION: Range<usize> = 5..RATE;
+const RATE: usize = 9;
 
 /// The state of one process.
 #[derive(Clone, Copy, Default)]
@@ -49,10 +53,19 @@ struct Reading {
     read_bytes: f64,
 }
 
+/// The state of the whole run.
+#[derive(Clone, Default)]
+struct Snapshot {
+    at_ns: i64,
+    operations: u64,
+    clients_cpu: Duration,
+    /// The managers come first.
+    servers: Vec<Reading>,
+}
+
 #[derive(Default)]
 pub struct Resources {
-    /// The time, the number of operations and the readings at the last sample.
-    previous: (i64, u64, Vec<Reading>),
+    previous: Option<Snapshot>,
     samples: Vec<(i64, [f64; FIGURES.len()])>,
 }
 
@@ -63,22 +76,31 @@ impl Resources {
             let reading = timeout(TIMEOUT, read(host, member >= managers)).await;
             reading.ok().flatten().unwrap_or_default()
         });
-        let now = join_all(readings).await;
-        let (then_ns, then_operations, then) =
-            std::mem::replace(&mut self.previous, (now_ns, operations, now.clone()));
-        if then.is_empty() {
+        let snapshot = Snapshot {
+            at_ns: now_ns,
+            operations,
+            servers: join_all(readings).await,
+            clients_cpu: procfs::cpu_time(&[std::process::id()]).unwrap_or_default(),
+        };
+        self.record(hosts, managers, snapshot);
+    }
+
+    fn record(&mut self, hosts: &[Host], managers: usize, snapshot: Snapshot) {
+        let Some(before) = self.previous.replace(snapshot.clone()) else {
             return;
-        }
-        let operations = (operations - then_operations) as f64;
-        let per_operation = |counter: fn(&Reading) -> f64| {
+        };
+        let now = &snapshot.servers;
+        let operations = (snapshot.operations - before.operations) as f64;
+        let rate = operations * 1e9 / (snapshot.at_ns - before.at_ns).max(1) as f64;
+        let clients_cpu = snapshot.clients_cpu.saturating_sub(before.clients_cpu);
+        let increase = |counter: fn(&Reading) -> f64| {
             let running = now
                 .iter()
-                .zip(&then)
+                .zip(&before.servers)
                 .filter(|(now, then)| now.pid == then.pid);
             running
                 .map(|(now, then)| counter(now) - counter(then))
                 .sum::<f64>()
-                / operations.max(1.0)
         };
         let memory =
             |readings: &[Reading]| readings.iter().map(|it| it.memory).fold(0.0, f64::max) / MIB;
@@ -89,12 +111,13 @@ impl Resources {
             hosts[managers..].iter().map(disk).sum(),
             hosts[..managers].iter().map(disk).fold(0.0, f64::max),
             now.iter().map(|it| it.files).sum(),
-            now.iter().map(|it| it.outcomes).sum::<f64>() / 1e3,
-            per_operation(|it| it.cpu_us),
-            per_operation(|it| it.read_bytes),
-            operations * 1e9 / (now_ns - then_ns).max(1) as f64,
+            now.iter().map(|it| it.outcomes).sum::<f64>() / rate.max(1.0),
+            increase(|it| it.read_bytes) / operations.max(1.0),
+            100.0 * increase(|it| it.cpu_us) / clients_cpu.max(CPU_TICK).as_micros() as f64,
+            increase(|it| it.cpu_us) / operations.max(1.0),
+            rate,
         ];
-        self.samples.push((now_ns, figures));
+        self.samples.push((snapshot.at_ns, figures));
     }
 
     pub fn curves(&self) -> Vec<Curve> {
@@ -204,6 +227,37 @@ mod tests {
         }
         .check()
         .is_empty()
+    }
+
+    /// From day 25 on, the servers' CPU time, the clients' CPU time and the rate change by these factors.
+    fn findings_after(servers: f64, clients: f64, rate: f64) -> Vec<String> {
+        let (mut resources, mut now) = (Resources::default(), Snapshot::default());
+        now.servers.push(Reading::default());
+        for sample in 0..=DAYS * SAMPLES_PER_DAY {
+            let is_late = sample >= 24 * SAMPLES_PER_DAY;
+            let [servers, clients, rate] =
+                [servers, clients, rate].map(|it| if is_late { it } else { 1.0 });
+            let operations = 200.0 * rate;
+            now.at_ns += 1_000_000_000;
+            now.operations += operations as u64;
+            now.clients_cpu += Duration::from_secs_f64(operations * clients / 1e3);
+            now.servers[0].cpu_us += operations * servers * 4e3;
+            now.servers[0].outcomes = operations * 1e3;
+            resources.record(&[], 0, now.clone());
+        }
+        resources.check()
+    }
+
+    #[test]
+    fn slower_servers_are_found_but_a_slower_or_faster_machine_is_not() {
+        assert!(findings_after(2.0, 2.0, 0.5).is_empty());
+        assert!(findings_after(0.5, 0.5, 2.0).is_empty());
+        for findings in [findings_after(1.3, 1.0, 1.0), findings_after(1.0, 0.5, 1.0)] {
+            assert!(
+                matches!(&findings[..], [only] if only.contains("CPU")),
+                "{findings:?}"
+            );
+        }
     }
 
     #[test]
