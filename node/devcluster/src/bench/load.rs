@@ -23,8 +23,10 @@ const DEADLINE: Duration = Duration::from_secs(20);
 const FIRST_REQUESTS: u64 = 8;
 /// The number of clients that send their first requests concurrently.
 const CONNECTING: usize = 32;
+/// Further clients share the `Samples` of the first ones.
+const SAMPLES_MAX: u32 = 64;
 
-/// The results of one client's workers. They share the histograms, which are too large to keep per worker.
+/// The results of some clients' workers. They share the histograms, which are too large to keep per worker.
 #[derive(Default)]
 struct Samples {
     puts: Latencies,
@@ -64,11 +66,13 @@ pub async fn run(
             .map(|_| random_value(&mut rng, workload.value_size))
             .collect(),
     );
+    let samples: Vec<Arc<Mutex<Samples>>> = (0..workload.clients.min(SAMPLES_MAX))
+        .map(|_| Arc::default())
+        .collect();
     let (begin, window) = workload.window();
     let mut workers = JoinSet::new();
-    let mut samples = Vec::new();
     for (client, namespace) in (0..workload.clients).zip(clients) {
-        let client_samples = Arc::new(Mutex::new(Samples::default()));
+        let client_samples = &samples[(client % SAMPLES_MAX) as usize];
         for worker in 0..workload.in_flight {
             let number = client * workload.in_flight + worker;
             let worker = Worker {
@@ -83,7 +87,6 @@ pub async fn run(
             };
             workers.spawn(worker.run());
         }
-        samples.push(client_samples);
     }
     let cpu = || async { procfs::cpu_time(pids) };
     let (_, (before, after)) = drive(workers, window, cpu).await?;

@@ -63,12 +63,14 @@ impl Window {
 }
 
 /// Latencies in microseconds, to three significant digits.
+///
+/// The histogram grows on demand. A load has thousands of them, and clearing 184 KiB for each would outlast its warm-up.
 #[derive(Clone, Debug)]
 pub struct Latencies(Histogram<u64>);
 
 impl Default for Latencies {
     fn default() -> Latencies {
-        Latencies(Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("the bounds are valid"))
+        Latencies(Histogram::new(3).expect("the precision is valid"))
     }
 }
 
@@ -79,8 +81,8 @@ impl Latencies {
     }
 
     pub fn record_n(&mut self, latency: Duration, count: u64) {
-        self.0
-            .saturating_record_n(latency.as_micros() as u64, count);
+        let micros = latency.as_micros().min(LATENCY_US_MAX.into()) as u64;
+        self.0.record_n(micros, count).expect("the histogram grows");
     }
 
     /// Records a request that completes now, unless now is outside the window.
@@ -94,7 +96,7 @@ impl Latencies {
     pub fn merge<'a>(all: impl IntoIterator<Item = &'a Latencies>) -> Latencies {
         let mut merged = Latencies::default();
         for latencies in all {
-            merged.0.add(&latencies.0).expect("the bounds are equal");
+            merged.0.add(&latencies.0).expect("the histogram grows");
         }
         merged
     }
@@ -151,6 +153,17 @@ pub fn micros_each(cpu: Duration, operations: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn latencies_start_small_and_grow_to_one_hour() {
+        let (mut short, mut long) = (Latencies::default(), Latencies::default());
+        short.record_n(Duration::from_millis(1), 3);
+        assert!(short.histogram().distinct_values() <= 2_048);
+        long.record(Duration::MAX);
+        let merged = Latencies::merge([&short, &long]);
+        assert_eq!((merged.count(), merged.quantile_ms(0.5)), (4, 1.0));
+        assert!((3_600_000.0..3_604_000.0).contains(&merged.quantile_ms(1.0)));
+    }
 
     #[tokio::test]
     async fn a_late_open_loop_keeps_its_timetable_and_ends_with_the_window() {

@@ -8,6 +8,7 @@ use crate::measure::load::{Latencies, Window, drive, micros_each, random_value};
 use crate::measure::procfs;
 use anyhow::Context;
 use bytes::Bytes;
+use futures::future::try_join_all;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use std::time::Instant;
@@ -20,10 +21,10 @@ use understudy_proto::v1::{ExecuteRequest, StreamItem, StreamRequest, stream_ite
 
 /// Measures unary calls, one per request.
 pub async fn unary(echo: &EchoProcess, workload: &Workload) -> anyhow::Result<Measured> {
+    let channels = try_join_all((0..workload.clients).map(|_| connect(echo))).await?;
     let window = workload.window().1;
     let mut workers = JoinSet::new();
-    for client in 0..workload.clients {
-        let channel = connect(echo).await?;
+    for (client, channel) in (0..).zip(channels) {
         for worker in 0..workload.in_flight {
             let requests = Requests::new(workload, client * workload.in_flight + worker);
             workers.spawn(unary_worker(channel.clone(), requests, window));
@@ -34,10 +35,10 @@ pub async fn unary(echo: &EchoProcess, workload: &Workload) -> anyhow::Result<Me
 
 /// Measures one stream per client. All requests that can be sent at the same time share a message.
 pub async fn stream(echo: &EchoProcess, workload: &Workload) -> anyhow::Result<Measured> {
+    let channels = try_join_all((0..workload.clients).map(|_| connect(echo))).await?;
     let window = workload.window().1;
     let mut workers = JoinSet::new();
-    for client in 0..workload.clients {
-        let channel = connect(echo).await?;
+    for (client, channel) in (0..).zip(channels) {
         let requests = Requests::new(workload, client);
         workers.spawn(stream_worker(
             channel,
