@@ -197,7 +197,7 @@ async def _taken_away(trial: Trial, cluster: Cluster, holder: Driver) -> None:
     expect(found is not None and not found.expires_at_ms, "the old holder has changed the new owner's lock")
 
 
-async def _expired_before_response(trial: Trial, cluster: Cluster, driver: Driver) -> None:
+async def _expired_before_response(trial: Trial, cluster: Cluster, driver: Driver, tries: int = 10) -> None:
     """A single try must report an outage, and neither a lock nor another holder."""
     key, expired = trial.new_key(), asyncio.Event()
     trial.script.plan(key, Step(delay_response=expired))
@@ -212,7 +212,8 @@ async def _expired_before_response(trial: Trial, cluster: Cluster, driver: Drive
     response = await lock
     if trial.script.attempts[key][0].is_refused:
         # A busy node has refused the delayed attempt, so its retry was in time.
-        await _expired_before_response(trial, cluster, driver)
+        expect(tries > 1, "the node refuses the first attempt of every lock")
+        await _expired_before_response(trial, cluster, driver, tries - 1)
         return
     expect_equal("the token of a lock that has expired", response["token"], None)
     expect("unavailable" in response, "a late response is reported as another holder")
