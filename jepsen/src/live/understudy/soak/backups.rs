@@ -164,12 +164,17 @@ async fn restore(
         "--until",
         until,
     ];
-    servers.run_command(&restore, newest).await?;
     let client = servers.admin_client()?;
-    let objects = client.namespace(NAME).scan().objects();
-    let objects: Result<Vec<Object>, _> = objects.try_collect().await;
-    client.cluster().delete_namespace(NAME).await?;
+    let objects: anyhow::Result<Vec<Object>> = async {
+        servers.run_command(&restore, newest).await?;
+        let scan = client.namespace(NAME).scan();
+        Ok(scan.objects().try_collect().await?)
+    }
+    .await;
+    // A failed restore may leave its namespace, which would block the next restore.
+    let deleted = client.cluster().delete_namespace(NAME).await;
     let mut objects = objects?;
+    deleted?;
     objects.sort_by(|a, b| a.key.cmp(&b.key));
     let mut balances = Vec::from_iter(objects.iter().map(|it| it.counter(COUNT).unwrap_or(0)));
     balances.extend(objects.last().filter(|it| it.key != FEES).map(|_| 0));

@@ -229,32 +229,67 @@ mod tests {
         .is_empty()
     }
 
-    /// From day 25 on, the servers' CPU time, the clients' CPU time and the rate change by these factors.
-    fn findings_after(servers: f64, clients: f64, rate: f64) -> Vec<String> {
+    /// The factors by which a run changes from day 25 on.
+    #[derive(Clone, Copy)]
+    struct Change {
+        servers_cpu: f64,
+        clients_cpu: f64,
+        rate: f64,
+        outcome_lifetime: f64,
+    }
+
+    const UNCHANGED: Change = Change {
+        servers_cpu: 1.0,
+        clients_cpu: 1.0,
+        rate: 1.0,
+        outcome_lifetime: 1.0,
+    };
+
+    fn findings_after(late: Change) -> Vec<String> {
         let (mut resources, mut now) = (Resources::default(), Snapshot::default());
         now.servers.push(Reading::default());
         for sample in 0..=DAYS * SAMPLES_PER_DAY {
             let is_late = sample >= 24 * SAMPLES_PER_DAY;
-            let [servers, clients, rate] =
-                [servers, clients, rate].map(|it| if is_late { it } else { 1.0 });
-            let operations = 200.0 * rate;
+            let change = if is_late { late } else { UNCHANGED };
+            let operations = 200.0 * change.rate;
             now.at_ns += 1_000_000_000;
             now.operations += operations as u64;
-            now.clients_cpu += Duration::from_secs_f64(operations * clients / 1e3);
-            now.servers[0].cpu_us += operations * servers * 4e3;
-            now.servers[0].outcomes = operations * 1e3;
+            now.clients_cpu += Duration::from_secs_f64(operations * change.clients_cpu / 1e3);
+            now.servers[0].cpu_us += operations * change.servers_cpu * 4e3;
+            now.servers[0].outcomes = operations * change.outcome_lifetime * 1e3;
             resources.record(&[], 0, now.clone());
         }
         resources.check()
     }
 
     #[test]
-    fn slower_servers_are_found_but_a_slower_or_faster_machine_is_not() {
-        assert!(findings_after(2.0, 2.0, 0.5).is_empty());
-        assert!(findings_after(0.5, 0.5, 2.0).is_empty());
-        for findings in [findings_after(1.3, 1.0, 1.0), findings_after(1.0, 0.5, 1.0)] {
+    fn a_slower_or_faster_machine_is_not_a_finding() {
+        for slowdown in [2.0, 0.5] {
+            let change = Change {
+                servers_cpu: slowdown,
+                clients_cpu: slowdown,
+                rate: 1.0 / slowdown,
+                ..UNCHANGED
+            };
+            assert_eq!(findings_after(change), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn slower_servers_and_outcomes_that_stay_longer_are_found() {
+        let changed = |apply: fn(&mut Change)| {
+            let mut change = UNCHANGED;
+            apply(&mut change);
+            change
+        };
+        for (figure, change) in [
+            ("CPU", changed(|it| it.servers_cpu = 1.3)),
+            ("CPU", changed(|it| it.clients_cpu = 0.5)),
+            ("outcomes", changed(|it| it.outcome_lifetime = 1.3)),
+        ] {
+            let findings = findings_after(change);
             assert!(
-                matches!(&findings[..], [only] if only.contains("CPU")),
+                matches!(&findings[..], [only] if only.contains(figure)),
                 "{findings:?}"
             );
         }
