@@ -11,7 +11,7 @@ if (($# > 1)) || [[ ${1:-} == -* || ! -f ${UNDERSTUDY_BINARY:-} || ! -x $UNDERST
 fi
 for tool in python3 node npm strip; do
     if ! command -v $tool >/dev/null; then
-        echo "pip-npm.sh: $tool is not in PATH; 'bash .ci/setup' installs it" >&2
+        echo "pip-npm.sh: $tool is not in PATH; see 'Setting up' in docs/internals/contributing.md" >&2
         exit 2
     fi
 done

@@ -10,7 +10,7 @@ runs:
     # Debian 12 has Node.js 18, which is too old for the TypeScript library.
     - uses: actions/setup-node@v6
       with:
-        node-version: 22
+        node-version: 26
     # A tag's packages are built without a cache, so that they depend only on the sources.
     - if: github.ref_type != 'tag'
       uses: actions/cache@v5
