@@ -14,7 +14,7 @@ export function comparePositions(a: Position, b: Position): number {
   return Math.sign(Number(a.epoch === b.epoch ? a.version - b.version : a.epoch - b.epoch));
 }
 
-export function toPosition(pair: Position = START): Position {
+export function toPosition(pair = START): Position {
   return { epoch: pair.epoch, version: pair.version };
 }
 

@@ -65,7 +65,7 @@ export class Rpc {
     this.stream.end(framed);
   }
 
-  cancel(message = "the call was cancelled", code: number = Code.UNAVAILABLE): void {
+  cancel(message = "the call was cancelled", code = Code.UNAVAILABLE): void {
     this.#end({ code, message, headers: {} });
   }
 
