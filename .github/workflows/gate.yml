@@ -34,7 +34,7 @@ jobs:
     timeout-minutes: 60
     container:
       # The expected instruction counts hold for this compiler and for Debian 12's C library.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests kill processes, which init has to reap. Network faults need namespaces and /dev/net/tun, and power losses /dev/fuse.
       options: --init --privileged --shm-size 2g
     steps:

@@ -17,7 +17,7 @@ jobs:
     timeout-minutes: 360
     container:
       # gate.yml explains the image and the options. The steps run as root, which several suites need.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --init --privileged --shm-size 2g --cgroupns host
     env:
       # The suite memory-limit creates its cgroups here, which needs the runner's cgroup namespace.
