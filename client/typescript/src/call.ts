@@ -64,12 +64,11 @@ export class Call {
 /** Waits until the time is over, the signal aborts, the transport closes, or the function that `subscribe` gets is called. */
 export async function sleep(transport: Transport, signal: AbortSignal | undefined, delayMs: number, subscribe?: (wake: () => void) => void): Promise<void> {
   if (transport.cancellation(signal, "no")) return;
-  let stops: (() => void)[] = [];
-  await new Promise<void>((wake) => {
-    const timer = delayMs === Infinity ? undefined : startTimer(wake, Math.max(delayMs, 1));
-    stops = [() => timer?.close(), onAbort(signal, wake), transport.onClose(wake)];
-    subscribe?.(wake);
-  });
+  const { promise: woken, resolve: wake }: PromiseWithResolvers<void> = Promise.withResolvers();
+  const timer = delayMs === Infinity ? undefined : startTimer(wake, Math.max(delayMs, 1));
+  const stops = [() => timer?.close(), onAbort(signal, wake), transport.onClose(wake)];
+  subscribe?.(wake);
+  await woken;
   for (const stop of stops) stop();
 }
 

@@ -38,13 +38,13 @@ export function dedicatedStream<T>(source: Source, run: (source: Source) => Asyn
   }
   const events = generate();
   const [finish, raise] = [events.return.bind(events), events.throw.bind(events)];
-  // A generator runs `return` and `throw` only after a pending `next`, which may wait for ever.
+  // A generator runs `return` and `throw` only after a pending `next`, which may wait for ever. Its disposal calls `return`.
   const leave = () => {
     caller.hasLeft = true;
     close?.();
     return finish();
   };
-  return Object.assign(events, { return: leave, throw: (error: unknown) => leave().then(() => raise(error)), [Symbol.asyncDispose]: leave });
+  return Object.assign(events, { return: leave, throw: (error: unknown) => leave().then(() => raise(error)) });
 }
 
 export function newCall({ sender, options }: Source): Call {

@@ -7,7 +7,7 @@ import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 import { Client, comparePositions, NotApplied, OutcomeUnknown, UnderstudyError } from "understudy-client";
-import { collect, eventually, failure, next } from "./support/checks.js";
+import { eventually, failure, next } from "./support/checks.js";
 import { mockWallClock } from "./support/clock.js";
 import { command, startCluster } from "./support/processes.js";
 import { startProxy } from "./support/proxy.js";
@@ -74,8 +74,8 @@ test("getMany and scan span all shards", async () => {
   await Promise.all(keys.map((key) => shop.put(key, key)));
   const absent = Array.from({ length: 1001 }, (_, n) => `{absent}${n}`);
   assert.deepEqual((await shop.getMany([...keys, ...absent, keys[0]])).map(text), [...keys, ...absent.map(() => undefined), keys[0]]);
-  assert.deepEqual((await collect(shop.scan({ prefix: "many/", pageSize: 7 }))).map(text), keys.toSorted());
-  const range = await collect(shop.scan({ start: "many/7", end: "many/9", keysOnly: true }));
+  assert.deepEqual((await Array.fromAsync(shop.scan({ prefix: "many/", pageSize: 7 }))).map(text), keys.toSorted());
+  const range = await Array.fromAsync(shop.scan({ start: "many/7", end: "many/9", keysOnly: true }));
   assert.deepEqual(range.map(({ key, value }) => [`${key}`, value]), [["many/7", undefined], ["many/8", undefined]]);
 });
 
@@ -212,7 +212,7 @@ async function isDirect(namespace) {
   for (const { shard, primary } of shards) {
     const member = members.find(({ name }) => name === nodes.find(({ id }) => id === primary)?.name);
     if (!member) return false;
-    const [{ key }] = await collect(namespace.scan({ shard }));
+    const [{ key }] = await Array.fromAsync(namespace.scan({ shard }));
     const before = await requestsAt(member, namespace.name);
     await namespace.add(key, 1);
     await namespace.get(key);

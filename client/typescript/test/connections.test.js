@@ -39,8 +39,7 @@ test("the next call leaves a node without managers", async (t) => {
 
 describe("behind a load balancer", { concurrency: true }, () => {
   test("a write leaves a broken node, whose connection closes after its calls in flight", async (t) => {
-    let resume;
-    const held = new Promise((resolve) => (resume = resolve));
+    const { promise: held, resolve: resume } = Promise.withResolvers();
     const { bad, proxy, shop, heal } = await startBalancer(t, { execute: (_, n) => (n === 0 ? held : refusal("NO_LEASE")) });
     const inFlight = shop.add("k", 1);
     await eventually(() => bad.requests.execute.length > 0);

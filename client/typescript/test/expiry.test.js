@@ -8,7 +8,7 @@ import express from "express";
 import session from "express-session";
 import { Client, NotApplied } from "understudy-client";
 import { UnderstudyStore } from "understudy-client/express-session";
-import { collect, failure, next } from "./support/checks.js";
+import { failure, next } from "./support/checks.js";
 import { startFake } from "./support/fake.js";
 import { command, startCluster } from "./support/processes.js";
 
@@ -63,7 +63,7 @@ for (const method of ["watch", "follow"]) {
       }
       if (event.expired) break;
     }
-    const scanned = await collect(shop.scan({ prefix }));
+    const scanned = await Array.fromAsync(shop.scan({ prefix }));
     assert.deepEqual([...folded], scanned.map(({ key, value, expiresAt }) => [String(key), { value, expiresAt }]));
     assert.equal(folded.size, 2);
   });
@@ -73,7 +73,7 @@ test("counts and reverse scans span all shards", async () => {
   const keys = Array.from({ length: 8 }, (_, index) => `range/${index}`);
   await Promise.all(keys.map((key) => shop.put(key, "v")));
   assert.deepEqual([await shop.count({ prefix: "range/" }), await shop.count({ start: keys[2], end: keys[5] })], [8, 3]);
-  const scanned = await collect(shop.scan({ prefix: "range/", reverse: true, pageSize: 3 }));
+  const scanned = await Array.fromAsync(shop.scan({ prefix: "range/", reverse: true, pageSize: 3 }));
   assert.deepEqual(scanned.map(({ key }) => String(key)), keys.toReversed());
 });
 
@@ -94,7 +94,7 @@ test("a browser keeps its session until the logout", async (t) => {
     return response.json();
   };
   assert.deepEqual([await get("/visit"), await get("/visit")], [1, 2]);
-  const [stored] = await collect(shop.scan({ prefix: "browser/" }));
+  const [stored] = await Array.fromAsync(shop.scan({ prefix: "browser/" }));
   assert.ok(stored.expiresAt);
   assert.equal(await get("/read"), 2);
   assert.deepEqual((await shop.get(stored.key)).position, stored.position);

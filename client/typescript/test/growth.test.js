@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { applyEvent, Client, comparePositions } from "understudy-client";
-import { collect, next } from "./support/checks.js";
+import { next } from "./support/checks.js";
 import { refusal, startFake } from "./support/fake.js";
 import { command, startCluster } from "./support/processes.js";
 
@@ -63,7 +63,7 @@ for (const shards of [1, 2]) {
     const { cursor } = await untilLoaded(mirror, copy);
     const copies = [[copy, mirror], [new Map(copy), bank.mirror(cursor, options)]];
 
-    const inShard = (await collect(bank.scan({ ...options, shard: 0 }))).map(({ key }) => key);
+    const inShard = (await Array.fromAsync(bank.scan({ ...options, shard: 0 }))).map(({ key }) => key);
     const scan = bank.scan({ ...options, shard: 0, pageSize: 1 });
     await scan.next();
 
@@ -84,7 +84,7 @@ for (const shards of [1, 2]) {
     await (await waiter).release();
     const again = await bank.put("paid", "once", { idempotencyKey: "rent" });
     assert.deepEqual([again.duplicate, again.position], [true, first.position]);
-    assert.deepEqual((await collect(scan)).map(({ key }) => key), inShard.slice(1));
+    assert.deepEqual((await Array.fromAsync(scan)).map(({ key }) => key), inShard.slice(1));
 
     streams.push(bank.watch(stored[0], options), bank.follow(stored[1], options));
     for (const events of streams) {
@@ -96,7 +96,7 @@ for (const shards of [1, 2]) {
     const later = KEYS.map((key) => `${key}+`);
     for (const key of later) await bank.put(key, "");
     for (const events of streams) await untilChanged(events, later);
-    const expected = new Map((await collect(bank.scan(options))).map((object) => [object.key.toString(), object]));
+    const expected = new Map((await Array.fromAsync(bank.scan(options))).map((object) => [object.key.toString(), object]));
     for (const [copy, events] of copies) {
       await untilLoaded(events, copy);
       assert.deepEqual(copy, expected);

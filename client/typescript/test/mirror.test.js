@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { clearInterval, setInterval } from "node:timers";
 import { applyEvent, mapKey, NotApplied } from "understudy-client";
 import { testNamespace } from "understudy-client/testing";
-import { collect, failure, next } from "./support/checks.js";
+import { failure, next } from "./support/checks.js";
 import { END, lost, refusal, startFake } from "./support/fake.js";
 
 const CONFLICT = 4;
@@ -187,7 +187,7 @@ test("a copy equals a scan after random writes, restarts and a failover", async 
     if (ends.size === 0) break;
   }
   const comparable = (objects) => new Map(objects.map((object) => [mapKey(object.key), { ...object, ttlMs: undefined }]));
-  assert.deepEqual(comparable([...copy.values()]), comparable(await collect(namespace.scan({ prefix: "m/" }))));
+  assert.deepEqual(comparable([...copy.values()]), comparable(await Array.fromAsync(namespace.scan({ prefix: "m/" }))));
 });
 
 test("the streams of a tag see its part of a transaction across shards", async (t) => {

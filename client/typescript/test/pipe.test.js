@@ -12,8 +12,7 @@ const PATIENT = { timeoutMs: 300_000, attemptTimeoutMs: 300_000 };
 const times = (length, call) => Promise.all(Array.from({ length }, (_, n) => call(n)));
 
 test("the calls of one turn share a message, and get their own responses in any order", async (t) => {
-  let resume;
-  const held = new Promise((resolve) => (resume = resolve));
+  const { promise: held, resolve: resume } = Promise.withResolvers();
   const read = ({ keys: [key] }, n) => (n === 49 ? (resume(), Promise.resolve()) : held).then(() => ({ objects: [{ object: { key } }] }));
   const { shop, requests } = await startFake(t, { read });
   await times(50, async (n) => assert.equal(`${(await shop.get(`k${n}`, { timeoutMs: n ? 60_000 : 5000 })).key}`, `k${n}`));
@@ -56,8 +55,7 @@ test("a stream that began before the cluster was known is replaced", async (t) =
 
 for (const [count, bytes, limit] of [[1500, 0, 1024], [20, 2 ** 20, 15]]) {
   test(`at most ${limit} writes of ${bytes} bytes are in flight, but a lock does not wait`, async (t) => {
-    let resume;
-    const held = new Promise((resolve) => (resume = resolve));
+    const { promise: held, resolve: resume } = Promise.withResolvers();
     const { shop, requests } = await startFake(t, { execute: ({ preconditions }) => (preconditions.length > 0 ? APPLIED : held) }, PATIENT);
     const all = times(count, () => shop.put("k", Buffer.alloc(bytes)));
     await eventually(() => requests.execute.length >= limit);

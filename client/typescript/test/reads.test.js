@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { NotApplied } from "understudy-client";
-import { collect, failure, next } from "./support/checks.js";
+import { failure, next } from "./support/checks.js";
 import { lost, refusal, startFake } from "./support/fake.js";
 
 const result = (kind, value) => ({ kind: { case: kind, value } });
@@ -44,7 +44,7 @@ test("count adds up its pages", async (t) => {
 test("an old node refuses counts and reverse scans", async (t) => {
   const { shop } = await startFake(t, { count: () => lost(12), scan: () => ({ objects: [{}] }) });
   await failure(shop.count(), NotApplied, "UNIMPLEMENTED");
-  await failure(collect(shop.scan({ reverse: true })), NotApplied, "UNIMPLEMENTED");
+  await failure(Array.fromAsync(shop.scan({ reverse: true })), NotApplied, "UNIMPLEMENTED");
 });
 
 test("a follower reports renewals, merges and expiries", async (t) => {

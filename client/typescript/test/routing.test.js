@@ -66,8 +66,7 @@ describe("direct routing", { concurrency: true }, () => {
 
   test("no call waits for a probe", async (t) => {
     const primary = await startNode(t, 1);
-    let resume;
-    const held = new Promise((resolve) => (resume = resolve));
+    const { promise: held, resolve: resume } = Promise.withResolvers();
     primary.onProbe = () => held;
     const { shop } = await startEndpoint(t, [primary]);
     await eventually(async () => (await shop.add("k", 1)) && primary.requests.check.length > 0);
@@ -105,8 +104,8 @@ describe("direct routing", { concurrency: true }, () => {
 
   test("a stalled request sends later ones to the endpoint", async (t) => {
     const { primary, endpoint, shop } = await startDirect(t);
-    let resume;
-    primary.script.push(new Promise((resolve) => (resume = resolve)));
+    const { promise: held, resolve: resume } = Promise.withResolvers();
+    primary.script.push(held);
     const stalled = shop.add("k", 1);
     await new Promise((resolve) => globalThis.setTimeout(resolve, 300));
     await shop.get("k");

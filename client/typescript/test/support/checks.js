@@ -24,9 +24,3 @@ export async function next(events, kind) {
 export async function eventually(check) {
   for (const deadline = performance.now() + 60_000; !(await check()); await sleep(20)) assert.ok(performance.now() < deadline, `never true: ${check}`);
 }
-
-export async function collect(iterator) {
-  const items = [];
-  for await (const item of iterator) items.push(item);
-  return items;
-}
