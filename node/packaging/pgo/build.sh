@@ -30,7 +30,8 @@ find_profdata() {
 if ! find_profdata >/dev/null && command -v micromamba >/dev/null; then
     echo "pgo: installing llvm-tools from conda-forge into $prefix" >&2
     rm -rf "$prefix"
-    micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "llvm-tools=$llvm" >&2
+    micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "llvm-tools=$llvm" >&2 ||
+        echo "pgo: micromamba could not install llvm-tools $llvm" >&2
 fi
 if ! profdata=$(find_profdata) || ! command -v curl >/dev/null; then
     echo "pgo: this needs curl, and llvm-profdata of LLVM $llvm. For that, run 'rustup component add llvm-tools', or install micromamba" >&2
