@@ -15,7 +15,7 @@ HARNESS_TEST = "every_command_in_the_documents_is_accepted"
 # A test of the pages that simulates clusters, and so runs only if its page has changed.
 FORECAST_PAGE, FORECAST_TEST = "docs/operate/forecast.md", "test(/^forecast_examples::/)"
 # Files that affect every Rust package.
-WORKSPACE_FILES = ["Cargo.toml", "Cargo.lock", ".config/nextest.toml", "node/patches/*"]
+WORKSPACE_FILES = ["Cargo.toml", "Cargo.lock", ".config/nextest.toml"]
 # The parts that check files other than Rust code and pages. The first matching pattern applies.
 OTHER_FILES = {
     "client/python/*": ["python_library", "library_api"],

@@ -167,7 +167,7 @@ pub struct RetryPolicy {
     /// The epoch when this round began.
     epoch: Epoch,
     /// The replicas tried in this round, each with the epoch known at the time.
-    tried: SmallVec<[(NodeId, Epoch); 1]>,
+    tried: SmallVec<(NodeId, Epoch), 1>,
     redirects: u32,
     /// Whether the last attempt allowed forwarding.
     may_forward: bool,

@@ -110,8 +110,8 @@ impl FromStr for FileHash {
             return Err(NoFile);
         }
         let mut hash = [0; 32];
-        for (byte, byte_digits) in hash.iter_mut().zip(digits.chunks_exact(2)) {
-            *byte = digit(byte_digits[0])? << 4 | digit(byte_digits[1])?;
+        for (byte, &[high, low]) in hash.iter_mut().zip(digits.as_chunks().0) {
+            *byte = digit(high)? << 4 | digit(low)?;
         }
         Ok(FileHash(hash))
     }

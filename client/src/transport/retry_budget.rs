@@ -21,12 +21,12 @@ pub(crate) struct RetryBudget {
 impl RetryBudget {
     pub fn on_wasted_retry(&self) {
         let add = |debt| (!is_spent(debt)).then_some(debt + RESPONSES_PER_RETRY);
-        let _ = self.debt.fetch_update(Relaxed, Relaxed, add);
+        let _ = self.debt.try_update(Relaxed, Relaxed, add);
     }
 
     #[inline]
     pub fn on_response(&self) {
-        let _ = (self.debt).fetch_update(Relaxed, Relaxed, |debt| debt.checked_sub(1));
+        let _ = (self.debt).try_update(Relaxed, Relaxed, |debt| debt.checked_sub(1));
     }
 
     #[inline]

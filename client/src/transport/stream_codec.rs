@@ -21,7 +21,7 @@ const SENT_US: u32 = 2;
 /// The contents of a `StreamRequest`: requests with their tags. A batch of one request allocates nothing.
 #[derive(Debug)]
 pub(super) struct Batch {
-    pub items: SmallVec<[(u64, StreamItem); 1]>,
+    pub items: SmallVec<(u64, StreamItem), 1>,
     pub sent_us: u64,
 }
 

@@ -47,7 +47,7 @@ fn taken(server: &Fake, count: u64) {
                 }],
                 ..Default::default()
             };
-            let object = Some(object).filter(|_| version <= count);
+            let object = (version <= count).then_some(object);
             version += u64::from(version == count);
             Reply::Response(stream_answer::Kind::Read(v1::ReadResponse {
                 objects: vec![v1::ObjectOrAbsent { object }],

@@ -102,7 +102,7 @@ async fn watch_gets_progress_for_all_shards_and_never_moves_backwards() {
         let objects = namespace(servers, 4).await;
         let mut watch = Watch::begin(&servers[1], 4).await.0;
         let writing = async {
-            for number in 0.. {
+            for number in 0..=u64::MAX {
                 objects.put(format!("mine/{number}"), "v").await.unwrap();
             }
         };

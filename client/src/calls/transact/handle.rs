@@ -177,7 +177,7 @@ impl Run {
                 Some(object) => write.if_pair(key.clone(), object.pair),
                 None => write.if_absent(key.clone()),
             });
-        Some(write).filter(|_| !self.ops.is_empty())
+        (!self.ops.is_empty()).then_some(write)
     }
 
     /// Whether all objects were in the states that the function has seen at one moment.

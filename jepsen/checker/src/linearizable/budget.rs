@@ -104,7 +104,7 @@ impl Budget {
         }
         let portion = bytes.max(PORTION);
         let left = &self.shared.bytes_left;
-        let fetched = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+        let fetched = left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
             left.checked_sub(portion)
         });
         if fetched.is_ok() {

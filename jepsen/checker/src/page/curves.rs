@@ -3,7 +3,7 @@
 use super::checked::Checked;
 use super::overview::Axis;
 use super::text::{cut, grouped};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const CURVES_MAX: usize = 20;
 const POINTS_MAX: usize = 1_000;
@@ -12,7 +12,7 @@ const POINTS_MAX: usize = 1_000;
 #[doc(hidden)]
 pub type Curve = (String, Vec<(i64, f64)>);
 
-pub(super) fn draw(checked: &Checked, curves: &[Curve], axis: Axis) -> Markup {
+pub(super) fn draw(checked: &Checked, curves: &[Curve], axis: Axis) -> Html {
     html! {
         @for (name, points) in curves.iter().take(CURVES_MAX) {
             @let top = points.iter().map(|(_, value)| value.ceil()).fold(1.0, f64::max);

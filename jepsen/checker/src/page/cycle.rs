@@ -4,7 +4,7 @@ use super::checked::Checked;
 use super::tables::omitted;
 use super::text::{cut, sentence};
 use crate::elle::CycleEdge;
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::f64::consts::{PI, TAU};
 
 /// The nodes that fit on the ring. In a longer cycle, the last node stands for all remaining transactions.
@@ -14,7 +14,7 @@ const SENTENCES_MAX: usize = 50;
 const RING_RADIUS: f64 = 88.0;
 const NODE_RADIUS: f64 = 30.0;
 
-pub(super) fn draw(checked: &Checked, edges: &[CycleEdge]) -> Markup {
+pub(super) fn draw(checked: &Checked, edges: &[CycleEdge]) -> Html {
     html! {
         section #proof {
             div.heading { h2 { "The cycle that proves it" } p { "An arrow means “must come before”" } }
@@ -38,7 +38,7 @@ pub(super) fn draw(checked: &Checked, edges: &[CycleEdge]) -> Markup {
     }
 }
 
-fn ring(edges: &[CycleEdge]) -> Markup {
+fn ring(edges: &[CycleEdge]) -> Html {
     let nodes = edges.len().min(NODES_MAX);
     let step = TAU / nodes as f64;
     let point = |angle: f64, radius: f64| {

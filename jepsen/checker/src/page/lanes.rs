@@ -7,7 +7,7 @@ use super::checked::Checked;
 use super::proof::{Bar, Proof};
 use super::text::{duration, plural};
 use crate::history::{NEVER, Operation, Outcome};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// A gap is drawn as a fold if it is this many times longer than the shorter of the operations next to it.
 const FOLD_RATIO: f64 = 5.0;
@@ -23,7 +23,7 @@ struct Placed<'a> {
     fold: Option<String>,
 }
 
-pub(super) fn draw(checked: &Checked, proof: &Proof) -> Markup {
+pub(super) fn draw(checked: &Checked, proof: &Proof) -> Html {
     if proof.bars.is_empty() {
         return html! {};
     }
@@ -75,7 +75,7 @@ pub(super) fn draw(checked: &Checked, proof: &Proof) -> Markup {
     }
 }
 
-fn draw_bar(checked: &Checked, placed: &Placed, is_culprit: bool) -> Markup {
+fn draw_bar(checked: &Checked, placed: &Placed, is_culprit: bool) -> Html {
     let operation = placed.operation;
     html! {
         div.bar.culprit[is_culprit].unacknowledged[operation.outcome != Outcome::Ok] title=(checked.label(operation, 300)) {

@@ -7,7 +7,7 @@ use super::checked::Checked;
 use super::overview::Axis;
 use super::text::{duration, grouped};
 use crate::history::{Operation, Outcome};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeMap;
 
 /// The columns and rows of the grid for successful operations, and for the larger marks of the others.
@@ -20,7 +20,7 @@ const OUTCOMES: [(Outcome, &str); 3] = [
     (Outcome::Unknown, "unknown"),
 ];
 
-pub(super) fn legend(checked: &Checked) -> Markup {
+pub(super) fn legend(checked: &Checked) -> Html {
     html! {
         p.legend {
             @for (outcome, name) in OUTCOMES {
@@ -40,7 +40,7 @@ pub(super) fn legend(checked: &Checked) -> Markup {
     }
 }
 
-pub(super) fn draw(checked: &Checked, axis: Axis) -> Markup {
+pub(super) fn draw(checked: &Checked, axis: Axis) -> Html {
     let clock = checked.clock;
     let magnitude = |operation: &Operation| {
         // Without times, only the lines say how long an unsuccessful operation took.

@@ -28,7 +28,7 @@ pub use curves::Curve;
 pub use text::sentence;
 
 use crate::result::Verdict;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use text::cut;
 
 /// A longer verdict is set in smaller type, so that it leaves the first screen to the drawings.
@@ -129,7 +129,10 @@ impl<'a> Page<'a> {
                     // Without an icon, a browser requests one from the server.
                     link rel="icon" href="data:,";
                     title { (self.verdict) ": " (cut(&self.title, 100)) }
-                    style { (PreEscaped(include_str!("style.css"))) (PreEscaped(overview::label_rules())) }
+                    style {
+                        (Html::from_already_escaped_const(include_str!("style.css")))
+                        (Html::from_already_escaped(overview::label_rules()))
+                    }
                 }
                 body {
                     (self.header())
@@ -154,7 +157,7 @@ impl<'a> Page<'a> {
         page.into_string() + "\n"
     }
 
-    fn header(&self) -> Markup {
+    fn header(&self) -> Html {
         let (class, symbol) = match self.status {
             Status::Passed => ("passed", "✓"),
             Status::Violated => ("violated", "✕"),
@@ -172,7 +175,7 @@ impl<'a> Page<'a> {
         }
     }
 
-    fn notes(&self) -> Markup {
+    fn notes(&self) -> Html {
         let notes = &self.run.notes;
         html! {
             @if !notes.is_empty() {

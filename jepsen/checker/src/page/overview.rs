@@ -7,7 +7,7 @@ use super::clock::{digits, seconds};
 use super::proof::Proof;
 use super::text::{cut, duration, grouped, plural};
 use super::{Curve, Effect, Fault, Run, curves, latency};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeMap;
 
 /// More bands would be narrower than a few pixels.
@@ -39,7 +39,7 @@ impl Axis {
     }
 }
 
-pub(super) fn draw(checked: &Checked, run: &Run, curves: &[Curve]) -> Markup {
+pub(super) fn draw(checked: &Checked, run: &Run, curves: &[Curve]) -> Html {
     if checked.operations.all.is_empty() {
         return html! {};
     }
@@ -107,7 +107,7 @@ pub(super) fn label_rules() -> String {
 }
 
 /// Returns a label that shows as many of its parts as fit.
-fn label(parts: &[&str], style: &str) -> Markup {
+fn label(parts: &[&str], style: &str) -> Html {
     let lengths = parts.iter().scan(0, |length, part| {
         // Other characters than ASCII may be twice as wide.
         *length += 1 + part
@@ -123,7 +123,7 @@ fn label(parts: &[&str], style: &str) -> Markup {
     }
 }
 
-fn bands(checked: &Checked, faults: &[(usize, &Fault)], axis: Axis) -> Markup {
+fn bands(checked: &Checked, faults: &[(usize, &Fault)], axis: Axis) -> Html {
     let at = |time_ns| checked.clock.position(time_ns);
     let span = |fault: &Fault| axis.style(at(fault.began_ns), at(fault.ended_ns));
     let mut rows: Vec<Vec<(usize, &Fault)>> = Vec::new();
@@ -176,7 +176,7 @@ fn primaries<'a>(checked: &Checked, run: &'a Run, axis: Axis) -> BTreeMap<&'a st
     members
 }
 
-fn lost_writes(checked: &Checked, axis: Axis) -> Markup {
+fn lost_writes(checked: &Checked, axis: Axis) -> Html {
     let mut cells = [false; CELLS];
     for index in checked.proof.iter().flat_map(|proof| &proof.lost) {
         cells[axis.cell(checked.clock.end_or_start(checked.operation(*index)))] = true;
@@ -185,7 +185,7 @@ fn lost_writes(checked: &Checked, axis: Axis) -> Markup {
 }
 
 /// Draws a row in which the given cells are filled, and labelled as `kind` where there is room.
-fn strip(name: &str, kind: &str, cells: &[bool]) -> Markup {
+fn strip(name: &str, kind: &str, cells: &[bool]) -> Html {
     let mut spans = Vec::new();
     let mut from = 0;
     for run in cells.chunk_by(|one, other| one == other) {
@@ -213,7 +213,7 @@ fn strip(name: &str, kind: &str, cells: &[bool]) -> Markup {
     }
 }
 
-fn violation(checked: &Checked, axis: Axis) -> Markup {
+fn violation(checked: &Checked, axis: Axis) -> Html {
     let Some(
         proof @ &Proof {
             culprit: Some(culprit),
@@ -233,7 +233,7 @@ fn violation(checked: &Checked, axis: Axis) -> Markup {
     }
 }
 
-fn ticks(checked: &Checked, axis: Axis) -> Markup {
+fn ticks(checked: &Checked, axis: Axis) -> Html {
     let decade = 10_f64.powf((axis.end / 8.0).log10().floor().max(0.0));
     let mut steps = [1.0, 2.0, 5.0].into_iter().map(|factor| factor * decade);
     let step = steps

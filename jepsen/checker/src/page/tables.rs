@@ -6,14 +6,14 @@ use super::overview::shown_faults;
 use super::text::{cut, grouped};
 use super::{Effect, Run};
 use crate::history::Outcome;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const FILES_MAX: usize = 200;
 const OPERATIONS_MAX: usize = 100;
 const FINDINGS_PER_NAME_MAX: usize = 3;
 const FINDINGS_MAX: usize = 40;
 
-pub(super) fn files(run: &Run) -> Markup {
+pub(super) fn files(run: &Run) -> Html {
     html! {
         @if let Some(repeat) = &run.repeat { section { h2 { "Repeat the run" } pre.command { (repeat) } } }
         @if !run.files.is_empty() {
@@ -35,7 +35,7 @@ fn link(file: &str) -> String {
     file.bytes().map(encode).collect()
 }
 
-pub(super) fn findings(checked: &Checked) -> Markup {
+pub(super) fn findings(checked: &Checked) -> Html {
     let findings = checked.findings();
     let Some(first) = findings.first() else {
         return html! {};
@@ -71,7 +71,7 @@ pub(super) fn findings(checked: &Checked) -> Markup {
     }
 }
 
-pub(super) fn faults(checked: &Checked, run: &Run) -> Markup {
+pub(super) fn faults(checked: &Checked, run: &Run) -> Html {
     let faults = shown_faults(checked, run);
     let time = |time_ns| seconds(checked.clock.position(time_ns), 1);
     html! {
@@ -101,6 +101,6 @@ pub(super) fn faults(checked: &Checked, run: &Run) -> Markup {
     }
 }
 
-pub(super) fn omitted(total: usize, shown: usize) -> Markup {
+pub(super) fn omitted(total: usize, shown: usize) -> Html {
     html! { @if total > shown { p.caption { "Not listed: " (grouped(total - shown)) " more." } } }
 }

@@ -65,7 +65,7 @@ impl PropertyFlags {
             (_, true) => Some(Reads::Stale),
             _ => file.reads,
         };
-        let mut model = self.model(Some((file, dir)).filter(|_| is_files_workload))?;
+        let mut model = self.model(is_files_workload.then_some((file, dir)))?;
         // These models judge the last read as final, and allow the earlier ones to lag.
         let allows_lag = model.as_ref().is_some_and(|choice| {
             use ModelName::{Convergence, ExactlyOnce, SetFull};

@@ -348,7 +348,7 @@ impl Rules {
         length: usize,
         now: Instant,
         rng: &mut SeededRng,
-    ) -> smallvec::SmallVec<[Instant; 2]> {
+    ) -> smallvec::SmallVec<Instant, 2> {
         let mut due = now;
         let mut copies = 1;
         for installed in &mut self.all {
@@ -387,7 +387,7 @@ impl Rules {
             copies += usize::from(doubled);
             due += delay;
         }
-        smallvec::SmallVec::from_elem(due, copies)
+        std::iter::repeat_n(due, copies).collect()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Draws a small line chart as inline SVG. The caption repeats the newest values as text.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::fmt::Write;
 
 /// The edges of the plot within the SVG's view box of 360 by 150. The margins hold the labels of the axes.
@@ -27,7 +27,7 @@ pub(super) struct Line {
 }
 
 impl Chart {
-    pub fn draw(&self) -> Markup {
+    pub fn draw(&self) -> Html {
         let values = self.lines.iter().flat_map(|line| &line.values).flatten();
         let peak = values.copied().fold(0.0, f64::max);
         let top = axis_top(peak);

@@ -11,7 +11,7 @@ use crate::half_applied::{Evidence, Part, fates_text, unevaluated_ops};
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use std::time::Duration;
 use understudy_client::v1::{ComponentChange, GetConflictRequest, ObjectChange, value::Kind};
@@ -128,7 +128,7 @@ fn body(
     conflict: &Conflict,
     evidence: Option<&Evidence>,
     request: RequestId,
-) -> Markup {
+) -> Html {
     let record = &conflict.cut_off;
     let part = evidence.map(|it| it.part);
     let can_take = conflict.cut_off_ops().is_some() && part != Some(Part::Lost);
@@ -183,7 +183,7 @@ fn body(
 }
 
 /// Renders the orphan's change of one object beside the object's current state.
-fn both_sides(change: &ObjectChange, current: &CurrentObject) -> Markup {
+fn both_sides(change: &ObjectChange, current: &CurrentObject) -> Html {
     let expiry = expiry_change_text(change);
     html! {
         h2 { (data(&current.key)) }
@@ -217,7 +217,7 @@ fn both_sides(change: &ObjectChange, current: &CurrentObject) -> Markup {
     }
 }
 
-fn component_change(change: &ComponentChange) -> Markup {
+fn component_change(change: &ComponentChange) -> Html {
     html! {
         p {
             (component_name(&change.name))
@@ -233,11 +233,11 @@ fn component_change(change: &ComponentChange) -> Markup {
 }
 
 /// Renders the name of a component. An object's plain value has the empty name, and gets no label.
-fn component_name(name: &[u8]) -> Markup {
+fn component_name(name: &[u8]) -> Html {
     html! { @if !name.is_empty() { span.soft { (data(name)) ":" } " " } }
 }
 
-fn value(value: Option<&v1::Value>) -> Markup {
+fn value(value: Option<&v1::Value>) -> Html {
     match value.and_then(|value| value.kind.as_ref()) {
         Some(Kind::Data(bytes)) => data(bytes),
         Some(Kind::Counter(counter)) => html! { (counter) },

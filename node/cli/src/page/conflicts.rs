@@ -8,7 +8,7 @@ use super::html::{UrlEncoded, command_in, count, counted, data, timestamp};
 use axum::extract::{Query, State};
 use axum::response::Response;
 use futures::StreamExt;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use std::time::Duration;
 use understudy_client::v1::{ListConflictsRequest, ListOrphansResponse};
@@ -95,7 +95,7 @@ pub(super) async fn show(
     Ok(render(&page.process, Tab::Conflicts, "Conflicts", &body))
 }
 
-fn list(open: &OpenConflicts, who: &Principal, decided: &str) -> Markup {
+fn list(open: &OpenConflicts, who: &Principal, decided: &str) -> Html {
     let may_read = |listing: &&Listing| {
         let probe = ListConflictsRequest {
             namespace: listing.name.clone(),
@@ -115,8 +115,8 @@ fn list(open: &OpenConflicts, who: &Principal, decided: &str) -> Markup {
     });
     html! {
         @for listing in visible {
-            @let section = section(listing, decided);
-            @if !section.0.is_empty() { h2 { "Namespace " bdi { (listing.name) } } (section) }
+            @let section = section(listing, decided).into_string();
+            @if !section.is_empty() { h2 { "Namespace " bdi { (listing.name) } } (Html::from_already_escaped(section)) }
         }
         @if none_open { p role="status" { "No conflict waits for a decision." } }
         @if !hidden.is_empty() {
@@ -135,7 +135,7 @@ fn list(open: &OpenConflicts, who: &Principal, decided: &str) -> Markup {
 }
 
 /// Renders the conflicts and orphans of one namespace. The result is empty if there is nothing to report.
-fn section(listing: &Listing, decided: &str) -> Markup {
+fn section(listing: &Listing, decided: &str) -> Html {
     html! {
         @if let Ok(Some(found)) = &listing.conflicts { (conflicts(&listing.name, found, decided)) }
         @if let Err(error) = &listing.conflicts { p.warn { "Not known: " (error) } }
@@ -143,7 +143,7 @@ fn section(listing: &Listing, decided: &str) -> Markup {
     }
 }
 
-fn conflicts(namespace: &str, found: &ConflictsPage, decided: &str) -> Markup {
+fn conflicts(namespace: &str, found: &ConflictsPage, decided: &str) -> Html {
     let all = found.conflicts.iter();
     let open: Vec<_> = all.filter(|one| one.id.to_string() != decided).collect();
     html! {
@@ -175,7 +175,7 @@ fn conflicts(namespace: &str, found: &ConflictsPage, decided: &str) -> Markup {
     }
 }
 
-fn orphans(namespace: &str, found: &ListOrphansResponse) -> Markup {
+fn orphans(namespace: &str, found: &ListOrphansResponse) -> Html {
     html! {
         h3 { "Orphans: writes that come back when all copies answer" }
         div.scroll { table {

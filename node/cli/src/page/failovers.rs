@@ -8,7 +8,7 @@ use super::html::{UrlEncoded, count, counted, search_input, timestamp};
 use super::timeline::{draw, is_planned};
 use axum::extract::{Query, State};
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use understudy_client::v1::FailoverInfo;
 
@@ -39,7 +39,7 @@ pub(super) async fn show(
     Ok(render(&page.process, Tab::Failovers, "Failovers", &body))
 }
 
-fn list(facts: &Facts, params: &Params) -> Markup {
+fn list(facts: &Facts, params: &Params) -> Html {
     let Some(history) = &facts.failovers else {
         return html! { p { "The managers know of no failovers. Managers of an earlier version do not remember any." } };
     };
@@ -109,10 +109,7 @@ fn reason_text(reason: &str) -> &str {
     }
 }
 
-pub(super) fn table<'a>(
-    facts: &Facts,
-    failovers: impl Iterator<Item = &'a FailoverInfo>,
-) -> Markup {
+pub(super) fn table<'a>(facts: &Facts, failovers: impl Iterator<Item = &'a FailoverInfo>) -> Html {
     html! {
         table {
             thead { tr {

@@ -6,10 +6,10 @@ use super::cache::Latest;
 use super::facts::Facts;
 use super::html::timestamp;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use ring::digest::{SHA256, digest};
 use std::sync::LazyLock;
 use understudy_runtime::clock;
@@ -49,7 +49,7 @@ const TABS: [(Tab, &str, &str); 6] = [
 ];
 
 /// Wraps `body` in the frame. `process` is a name like `node n1`.
-pub(super) fn render(process: &str, tab: Tab, title: &str, body: &Markup) -> Response {
+pub(super) fn render(process: &str, tab: Tab, title: &str, body: &Html) -> Response {
     render_with_status(StatusCode::OK, process, tab, title, body)
 }
 
@@ -58,7 +58,7 @@ pub(super) fn render_with_status(
     process: &str,
     tab: Tab,
     title: &str,
-    body: &Markup,
+    body: &Html,
 ) -> Response {
     let document = html! {
         (DOCTYPE)
@@ -68,7 +68,7 @@ pub(super) fn render_with_status(
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 link rel="icon" href="data:,";
                 title { (title) " – " (process) " – understudy" }
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
             body {
                 a.skip href="#main" { "To the content" }
@@ -89,11 +89,12 @@ pub(super) fn render_with_status(
                     (body)
                 }
                 footer { "Times are in UTC. Commands show more: " code { "understudy cluster --help" } }
-                script { (PreEscaped(SCRIPT)) }
+                script { (Html::from_already_escaped_const(SCRIPT)) }
             }
         }
     };
-    (status, headers(), Html(document.into_string())).into_response()
+    let body = axum::response::Html(document.into_string());
+    (status, headers(), body).into_response()
 }
 
 /// Returns the security headers. The referrer policy is `same-origin`, because with `no-referrer` browsers also omit the origin of a form.
@@ -114,7 +115,7 @@ pub(super) fn headers() -> [(HeaderName, HeaderValue); 5] {
 }
 
 /// Renders a warning if the cluster's state is unknown, old or not confirmed by a majority of the managers.
-pub(super) fn staleness_note(latest: &Latest<Facts>) -> Markup {
+pub(super) fn staleness_note(latest: &Latest<Facts>) -> Html {
     let warning = match (&latest.value, &latest.error) {
         (None, error) => {
             let error = error.as_deref().unwrap_or("nobody has answered yet");
@@ -133,7 +134,7 @@ pub(super) fn staleness_note(latest: &Latest<Facts>) -> Markup {
 }
 
 /// Renders the latest value with `list`, below a warning if the last refresh failed. `None` means that this process has no client.
-pub(super) fn gathered<T>(latest: Option<Latest<T>>, list: impl FnOnce(&T) -> Markup) -> Markup {
+pub(super) fn gathered<T>(latest: Option<Latest<T>>, list: impl FnOnce(&T) -> Html) -> Html {
     html! {
         @if let Some(latest) = latest {
             @if let Some(error) = &latest.error { div.note.bad { p { "No server has answered lately: " (error) } } }

@@ -79,10 +79,6 @@ pub(super) fn refused(status: StatusCode, why: &str) -> Response {
 
 impl Visitor {
     /// Checks that the visitor may read the cluster's state. The error is a page with the login form or the missing permission.
-    #[expect(
-        clippy::result_large_err,
-        reason = "the error is the HTTP response, which is built once"
-    )]
     pub fn authorize(&self, page: &Page) -> Result<&Principal, Response> {
         let who = self.who.as_ref().map_err(Clone::clone);
         let allowed = who.and_then(|who| {
@@ -113,10 +109,6 @@ impl Visitor {
     }
 
     /// Checks that a form came from one of our pages, over a connection that may make changes.
-    #[expect(
-        clippy::result_large_err,
-        reason = "the error is the HTTP response, which is built once"
-    )]
     pub fn check_form(&self, csrf: &str) -> Result<(), Response> {
         if let Some(why) = self.read_only_reason() {
             return Err(refused(StatusCode::FORBIDDEN, why));

@@ -2,7 +2,7 @@
 //!
 //! Pages are `maud` templates, which escape every inserted value. Only the style sheet and the script are inserted unescaped.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::fmt::{self, Display, Write};
 use understudy_client::proto::shell::namespace_flag;
 use understudy_runtime::clock::utc;
@@ -12,7 +12,7 @@ use understudy_wire::json::to_text;
 const DATA_CHARACTERS_MAX: usize = 2_000;
 
 /// Renders one of our own messages. Text between backticks becomes `<code>`.
-pub(super) fn prose(message: &str) -> Markup {
+pub(super) fn prose(message: &str) -> Html {
     html! {
         @for (index, part) in message.split('`').enumerate() {
             @if index % 2 == 0 { (part) } @else { code { (part) } }
@@ -21,12 +21,12 @@ pub(super) fn prose(message: &str) -> Markup {
 }
 
 /// Renders a command that works on one namespace.
-pub(super) fn command_in(namespace: &str, command: &str) -> Markup {
+pub(super) fn command_in(namespace: &str, command: &str) -> Html {
     html! { code { (command) " " (namespace_flag(namespace)) } }
 }
 
 /// Renders user data, truncated if it is long. `<bdi>` keeps right-to-left text from reordering its surroundings.
-pub(super) fn data(bytes: &[u8]) -> Markup {
+pub(super) fn data(bytes: &[u8]) -> Html {
     let text = to_text(bytes);
     html! {
         bdi {
@@ -39,16 +39,16 @@ pub(super) fn data(bytes: &[u8]) -> Markup {
     }
 }
 
-pub(super) fn hidden_input(name: &str, value: &str) -> Markup {
+pub(super) fn hidden_input(name: &str, value: &str) -> Html {
     html! { input type="hidden" name=(name) value=(value); }
 }
 
 /// Renders the search field for shards and failovers.
-pub(super) fn search_input(query: &str) -> Markup {
+pub(super) fn search_input(query: &str) -> Html {
     html! { label { "Namespace, namespace/shard or node" input type="search" name="q" maxlength="300" value=(query); } }
 }
 
-pub(super) fn alert(message: &str) -> Markup {
+pub(super) fn alert(message: &str) -> Html {
     html! { div.note.bad role="alert" { p { (message) } } }
 }
 

@@ -11,7 +11,7 @@ use super::html::count;
 use crate::each_node::query_nodes;
 use axum::extract::State;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use understudy_client::Client;
@@ -80,7 +80,7 @@ impl Load {
         }
     }
 
-    fn render(&self) -> Markup {
+    fn render(&self) -> Html {
         let (named, others) = self.silent.split_at(self.silent.len().min(NAMED_MAX));
         html! {
             @if !named.is_empty() {

@@ -10,7 +10,7 @@ use super::html::{alert, hidden_input};
 use axum::extract::{Form, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
-use maud::{Markup, html};
+use maud::{Html, html};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use std::collections::VecDeque;
@@ -114,7 +114,7 @@ fn login_page(page: &Page, visitor: &Visitor, failure: &Failure, show_error: boo
     render_with_status(status, &page.process, Tab::Overview, "Log in", &body)
 }
 
-pub(super) fn logout_form(visitor: &Visitor) -> Markup {
+pub(super) fn logout_form(visitor: &Visitor) -> Html {
     html! {
         @if visitor.logged_in {
             form method="post" action="logout" { (hidden_input("word", &visitor.csrf)) button { "Log out" } }

@@ -11,7 +11,7 @@ use crate::shard_trouble::Trouble;
 use crate::status_figures::{in_doubt_text, leader_text, running_nodes, voters};
 use axum::extract::State;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use understudy_client::v1::{ManagerInfo, NodeInfo};
@@ -54,7 +54,7 @@ pub(super) async fn show(State(page): State<Page>, visitor: Visitor) -> Result<R
     Ok(render(&page.process, Tab::Overview, "Overview", &body))
 }
 
-fn health(facts: &Facts) -> Markup {
+fn health(facts: &Facts) -> Html {
     let status = &facts.status;
     let level = status.feature_level.iter();
     let blockers = level.flat_map(|level| &level.waits_for);
@@ -71,7 +71,7 @@ fn health(facts: &Facts) -> Markup {
     }
 }
 
-fn cards(facts: &Facts, is_current: bool) -> Markup {
+fn cards(facts: &Facts, is_current: bool) -> Html {
     let status = &facts.status;
 
     let orphans = orphans(status.orphans, status.open_cuts > 0);
@@ -134,7 +134,7 @@ fn orphans(known: Option<u64>, more: bool) -> String {
 }
 
 /// Draws a square for each shard. Adjacent squares of one colour form one shape, so the SVG stays small with ten thousand shards.
-fn shard_map(facts: &Facts) -> Markup {
+fn shard_map(facts: &Facts) -> Html {
     const STEP: usize = 10;
     let total = facts.shards.len();
     if total == 0 {
@@ -202,7 +202,7 @@ fn summary(shards: usize, troubled: &[(usize, Trouble)]) -> String {
     )
 }
 
-fn nodes(facts: &Facts, is_current: bool) -> Markup {
+fn nodes(facts: &Facts, is_current: bool) -> Html {
     let mut lags: BTreeMap<u64, u64> = BTreeMap::new();
     for (node, lag) in facts.shards.iter().flat_map(|shard| &shard.behind) {
         *lags.entry(*node).or_default() += lag;
@@ -223,7 +223,7 @@ fn nodes(facts: &Facts, is_current: bool) -> Markup {
     }
 }
 
-fn node_row(node: &NodeInfo, lag: Option<u64>, is_current: bool) -> Markup {
+fn node_row(node: &NodeInfo, lag: Option<u64>, is_current: bool) -> Html {
     let (class, state) = match node.state.as_str() {
         _ if !is_current => ("soft", "unknown"),
         _ if node.store_lost => ("bad", "declared lost"),
@@ -243,7 +243,7 @@ fn node_row(node: &NodeInfo, lag: Option<u64>, is_current: bool) -> Markup {
     }
 }
 
-fn managers(facts: &Facts, is_current: bool) -> Markup {
+fn managers(facts: &Facts, is_current: bool) -> Html {
     html! {
         table {
             thead { tr { th { "Id" } th { "Role" } th.number { "Round trip" } th.wide { "Address" } } }
@@ -273,7 +273,7 @@ fn role(manager: &ManagerInfo, is_current: bool) -> (&'static str, &'static str)
 }
 
 /// Renders this process's own status, which is available even if the cluster is unreachable.
-fn process(page: &Page) -> Markup {
+fn process(page: &Page) -> Html {
     let status = page.admin.status();
     let conditions = status.get("conditions").and_then(Value::as_object);
     let fields = status.as_object().into_iter().flatten();

@@ -8,7 +8,7 @@ use super::html::{UrlEncoded, count, counted, search_input};
 use crate::shard_trouble::Trouble;
 use axum::extract::{Query, State};
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use understudy_client::v1::ShardInfo;
 
@@ -52,7 +52,7 @@ pub(super) async fn show(
     Ok(render(&page.process, Tab::Shards, "Shards", &body))
 }
 
-fn list(facts: &Facts, params: &Params, is_current: bool) -> Markup {
+fn list(facts: &Facts, params: &Params, is_current: bool) -> Html {
     let found = find(facts, params);
     let last = found.len().saturating_sub(1) / PAGE_SIZE;
     let current = params.page.min(last);
@@ -120,7 +120,7 @@ fn replica_nodes(shard: &ShardInfo) -> impl Iterator<Item = u64> + '_ {
     std::iter::once(shard.primary).chain(others)
 }
 
-fn row(facts: &Facts, shard: &ShardInfo, is_current: bool) -> Markup {
+fn row(facts: &Facts, shard: &ShardInfo, is_current: bool) -> Html {
     let trouble = Trouble::of(shard);
     let mut lags: Vec<(&u64, &u64)> = shard.behind.iter().collect();
     lags.sort_unstable();

@@ -13,7 +13,7 @@ use axum::extract::{Query, State};
 use axum::response::Response;
 use bytes::Bytes;
 use futures::StreamExt;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -212,7 +212,7 @@ fn list(
     who: &Principal,
     visitor: &Visitor,
     cancelled: Option<RequestId>,
-) -> Markup {
+) -> Html {
     if found.all.is_empty() {
         return html! { p { "This cluster has no distribution." } };
     }
@@ -282,7 +282,7 @@ impl Distribution {
     }
 }
 
-fn subscribers(namespace: &str, listing: &Listing) -> Markup {
+fn subscribers(namespace: &str, listing: &Listing) -> Html {
     let more = listing.total.saturating_sub(listing.rows.len() as u64);
     html! {
         p role="status" {
@@ -306,7 +306,7 @@ fn subscribers(namespace: &str, listing: &Listing) -> Markup {
     }
 }
 
-fn row(namespace: &str, row: &Row) -> Markup {
+fn row(namespace: &str, row: &Row) -> Html {
     let subscriber = &row.subscriber;
     let (class, reason) = match row.status {
         SubscriberStatus::Refuses => ("bad", data(subscriber.rejected.as_bytes())),
@@ -322,7 +322,7 @@ fn row(namespace: &str, row: &Row) -> Markup {
             };
             ("warn", advice)
         }
-        SubscriberStatus::InStep => ("good", Markup::default()),
+        SubscriberStatus::InStep => ("good", Html::default()),
     };
     let in_use = pair(subscriber.shows);
     html! {

@@ -1,7 +1,7 @@
 //! Draws changes of primaries over time as a bar chart. Each bar links to the changes in its interval.
 
 use super::html::counted;
-use maud::{Markup, html};
+use maud::{Html, html};
 use understudy_client::v1::FailoverInfo;
 use understudy_runtime::clock::utc;
 
@@ -52,9 +52,9 @@ impl Bars {
     }
 }
 
-pub(super) fn draw(failovers: &[&FailoverInfo]) -> Markup {
+pub(super) fn draw(failovers: &[&FailoverInfo]) -> Html {
     let Some(Bars { from, length, bars }) = Bars::of(failovers) else {
-        return Markup::default();
+        return Html::default();
     };
     let totals = bars.iter().map(|bar| bar.planned + bar.unplanned);
     let max = totals.fold(1, u64::max);

@@ -10,7 +10,7 @@ use super::{NO_ENDPOINT, Page, login};
 use axum::extract::{Form, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use std::time::Duration;
 use understudy_client::object::request_id;
@@ -64,9 +64,9 @@ pub(super) fn open_update(
     open: &OpenUpdate,
     age: Duration,
     permission: &Permission<'_>,
-) -> Markup {
+) -> Html {
     let Some(id) = open.request_id.as_ref().and_then(request_id) else {
-        return Markup::default();
+        return Html::default();
     };
     let left = Duration::from_millis(open.left_ms.into()).saturating_sub(age);
     let named = open.missing.iter().take(NAMED_MAX);

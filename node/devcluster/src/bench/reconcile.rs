@@ -189,9 +189,9 @@ async fn write_all(args: &ReconcileArgs, namespace: &Namespace) -> anyhow::Resul
 async fn write_in_background(namespace: Namespace, value_size: u32, stats: Arc<BackgroundStats>) {
     let mut rng = ChaCha8Rng::seed_from_u64(2);
     let value = random_value(&mut rng, value_size);
-    for rank in 0u64.. {
+    for rank in (0..1_000).cycle() {
         let started = Instant::now();
-        let written = namespace.put(format!("other-{}", rank % 1_000), value.clone());
+        let written = namespace.put(format!("other-{rank}"), value.clone());
         match written.deadline(DEADLINE).await {
             Ok(_) => stats.acknowledged.fetch_add(1, Relaxed),
             Err(_) => stats.failed.fetch_add(1, Relaxed),

@@ -8,7 +8,7 @@ use super::report::{
     two_owners_line, waiting_line,
 };
 use super::timeline::Series;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 const WIDTH: f64 = 1000.0;
 const HEIGHT: f64 = 160.0;
@@ -37,7 +37,7 @@ pub fn render(report: &Report) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width";
                 title { "understudy demo, seed " (report.seed) }
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
             body {
                 h1 { "understudy demo" }
@@ -61,7 +61,7 @@ pub fn render(report: &Report) -> String {
     page.into_string() + "\n"
 }
 
-fn figures(report: &Report) -> Markup {
+fn figures(report: &Report) -> Html {
     let transfers = &report.audit.transfers;
     let rows = [
         ("airports imported and read back", report.airports_line()),
@@ -108,7 +108,7 @@ fn figures(report: &Report) -> Markup {
     html! { table { @for (name, value) in rows { tr { td { (name) } td { (value) } } } } }
 }
 
-fn curve(series: &Series) -> Markup {
+fn curve(series: &Series) -> Html {
     let per_second = 1000.0 / series.bucket_ms as f64;
     let speeds: Vec<f64> = series
         .acknowledged_by_shard
@@ -132,7 +132,7 @@ fn curve(series: &Series) -> Markup {
 }
 
 /// Draws one row per shard. `failed_over` lists the shards whose primary was killed.
-fn heat_map(series: &Series, failed_over: &[u32]) -> Markup {
+fn heat_map(series: &Series, failed_over: &[u32]) -> Html {
     let buckets = &series.acknowledged_by_shard;
     let height = buckets.first().map_or(0, Vec::len) as f64 * ROW;
     let max = buckets.iter().flatten().max();
@@ -155,7 +155,7 @@ fn heat_map(series: &Series, failed_over: &[u32]) -> Markup {
 }
 
 /// Draws a dashed line at each event, and the seconds below a chart of that height.
-fn time_axis(series: &Series, height: f64) -> Markup {
+fn time_axis(series: &Series, height: f64) -> Html {
     let x = |ms: u64| format!("{:.1}", ms as f64 / series.load_ms.max(1) as f64 * WIDTH);
     let step_s = (series.load_ms / 12_000).max(1);
     html! {
@@ -168,7 +168,7 @@ fn time_axis(series: &Series, height: f64) -> Markup {
     }
 }
 
-fn lists(report: &Report) -> Markup {
+fn lists(report: &Report) -> Html {
     let (audit, notes) = (&report.audit, &report.audit.notes);
     html! {
         (list("Acknowledged but missing", &audit.missing, missing_line))
@@ -183,7 +183,7 @@ fn lists(report: &Report) -> Markup {
     }
 }
 
-fn list<T>(title: &str, entries: &[T], describe: fn(&T) -> String) -> Markup {
+fn list<T>(title: &str, entries: &[T], describe: fn(&T) -> String) -> Html {
     html! {
         @if !entries.is_empty() {
             h2 { (title) }

@@ -2,7 +2,7 @@
 
 use super::table::{costs, number, summary};
 use super::{Forecast, PerSecond, Table};
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:70em;margin:2em auto;padding:0 1em;color:#222}\
 table{border-collapse:collapse}td,th{padding:.25em .8em;text-align:left;border-bottom:1px solid #ddd}\
@@ -34,7 +34,7 @@ pub fn html(file: &str, forecasts: &[Forecast]) -> String {
         html lang="en" {
             meta charset="utf-8";
             title { "Forecast of " (file) }
-            style { (PreEscaped(STYLE)) }
+            style { (Html::from_already_escaped_const(STYLE)) }
             h1 { "Forecast of " (file) }
             (table(&summary(forecasts), forecasts))
             @if let Some(costs) = costs(forecasts) { p { "Computed with these costs: " (costs) } }
@@ -59,7 +59,7 @@ fn name(forecast: &Forecast) -> String {
     }
 }
 
-fn table(table: &Table, forecasts: &[Forecast]) -> Markup {
+fn table(table: &Table, forecasts: &[Forecast]) -> Html {
     html! {
         table {
             tr { @for cell in &table.heading { th { (cell) } } }
@@ -71,7 +71,7 @@ fn table(table: &Table, forecasts: &[Forecast]) -> Markup {
 }
 
 /// Draws the mean and the 99th percentile of each forecast's response times.
-fn bars(forecasts: &[Forecast]) -> Markup {
+fn bars(forecasts: &[Forecast]) -> Html {
     let responses = |forecast: &Forecast| [forecast.reads.clone(), forecast.updates.clone()];
     let all = forecasts.iter().flat_map(responses).flatten();
     let max_ms = all.map(|response| response.p99_ms).fold(0.001, f64::max);
@@ -99,7 +99,7 @@ fn bars(forecasts: &[Forecast]) -> Markup {
     }
 }
 
-fn curve(name: &str, series: &PerSecond) -> Markup {
+fn curve(name: &str, series: &PerSecond) -> Html {
     let max = series.per_s.iter().copied().fold(0.0, f64::max);
     let steps = series.per_s.len();
     let points = series.per_s.iter().enumerate().map(|(index, value)| {

@@ -87,8 +87,8 @@ impl Batches {
         self.means.push(self.sum / size as f64);
         (self.sum, self.count) = (0.0, 0);
         if self.means.len() == BATCHES_MAX {
-            let pairs = self.means.chunks_exact(2);
-            self.means = pairs.map(|pair| (pair[0] + pair[1]) / 2.0).collect();
+            let pairs = self.means.as_chunks().0.iter();
+            self.means = pairs.map(|[a, b]| (a + b) / 2.0).collect();
             self.doublings += 1;
         }
     }

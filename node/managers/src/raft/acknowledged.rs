@@ -10,8 +10,9 @@
 //! may find its log shorter than before.
 
 use super::generation;
+use super::messages::AppendResponse;
 use super::types::{LogId, TypeConfig, Vote};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -97,13 +98,13 @@ impl Acknowledged {
         }
     }
 
-    pub(super) fn on_response(&self, sent: &Sent, response: &AppendEntriesResponse<TypeConfig>) {
+    pub(super) fn on_response(&self, sent: &Sent, response: &AppendResponse) {
         let mut inner = self.inner.lock();
         match (response, sent.last) {
-            (AppendEntriesResponse::Success, Some(last)) => {
+            (AppendResponse::Success, Some(last)) => {
                 inner.record(sent.manager, sent.following, last)
             }
-            (AppendEntriesResponse::Conflict, _) if sent.prev_index <= sent.acked => {
+            (AppendResponse::Conflict, _) if sent.prev_index <= sent.acked => {
                 let generation = inner.rolled_back.entry(sent.manager).or_default();
                 *generation = sent.following.generation.max(*generation);
             }
@@ -166,10 +167,7 @@ mod tests {
     #[test]
     fn only_a_follower_that_lost_entries_acknowledged_to_this_leader_is_rolled_back() {
         let known = Acknowledged::default();
-        let (had, lacks) = (
-            AppendEntriesResponse::Success,
-            AppendEntriesResponse::Conflict,
-        );
+        let (had, lacks) = (AppendResponse::Success, AppendResponse::Conflict);
         let on_send = |manager, term, after| known.on_send(manager, "made", &call(term, after));
         let early = on_send(2, 1, 9);
         known.on_response(&on_send(2, 1, 7), &had);

@@ -139,8 +139,11 @@ impl Worker {
                     let leads = self.leader_state.leading.is_some();
                     tick = Instant::now() + if leads { TICK } else { FOLLOWER_TICK };
                 }
-                // The full metrics, which `step` reads, may show the change a moment later.
-                Ok(()) = leadership.changed() => tick = tick.min(Instant::now() + TICK),
+                // A follower's metrics change with every heartbeat. The full metrics, which `step` reads, may show a
+                // new role a moment later.
+                Ok(()) = leadership.changed() => if leadership.borrow_watched().state.is_leader() {
+                    tick = tick.min(Instant::now() + TICK);
+                },
                 _ = revisions.changed() => self.step(vec![Input::TablesChanged]),
             }
         }

@@ -9,7 +9,6 @@ use super::compaction::limit_log_bytes;
 use super::data_dir::{self, Opened};
 use super::describe::describe;
 use super::event_log::log_group_changes;
-use super::heartbeat::send_heartbeats;
 use super::identity::Identity;
 use super::inbox::{self, Event};
 use super::leader_call::{
@@ -183,7 +182,6 @@ impl Group {
         tokio::spawn(bootstrap(group.prober.clone()));
         let steps = group.changes.steps.clone();
         tokio::spawn(repair_membership(steps, group.outdated.clone()));
-        tokio::spawn(send_heartbeats(group.member.clone()));
         let (raft, settings) = (group.raft.clone(), group.config.raft.clone());
         tokio::spawn(limit_log_bytes(raft, settings, sizes, snapshots));
         tokio::spawn(group.clone().watch_round_trips());

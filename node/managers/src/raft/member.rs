@@ -11,7 +11,7 @@ use super::state_machine::{Raft, TablesView};
 use super::types::{LogId, ManagerNode, Membership, TypeConfig};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
-use openraft::raft::linearizable_read::{Linearizer, ReadLogId};
+use openraft::raft::linearizable_read::Linearizer;
 use openraft::{Instant as _, LinearizerOption};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -272,7 +272,7 @@ impl Member {
         index: LogId,
         timeout: Duration,
     ) -> Result<(), Failure> {
-        let wait = Linearizer::new(self.id(), ReadLogId::from_log_id(index), None);
+        let wait = Linearizer::new(self.id(), index, None, None);
         let waited = wait.try_await_ready(&self.raft, Some(timeout));
         match waited.await {
             Ok(Ok(_)) => Ok(()),
@@ -294,8 +294,8 @@ impl Member {
     /// Waits until Raft has stopped, after a disk error, a panic or a stop request, and returns the reason. Raft does not restart in this
     /// process.
     pub async fn failed(&self) -> String {
-        // The full metrics change with each heartbeat. The server metrics rarely change, and their channel also closes with Raft's task,
-        // which publishes the reason first.
+        // The server metrics change less often than the full metrics. Their channel also closes with Raft's task, which publishes the
+        // reason first.
         let mut server = self.raft.server_metrics();
         let stopped = async {
             while server.changed().await.is_ok() {}

@@ -79,7 +79,7 @@ fn is_settled(member: &Member) -> bool {
     let is_bound = |id: &u64| !member.admission().bound_dir_id(*id).is_empty();
     members.get_joint_config().len() < 2
         && members.voter_ids().any(|id| id == member.id())
-        && members.learner_ids().next().is_none()
+        && members.non_write_voter_ids().next().is_none()
         && members.nodes().all(|(id, _)| is_bound(id))
         && awaiting_readmission(member).is_empty()
 }

@@ -163,14 +163,7 @@ impl Reconfigurer {
             return Err(Failure::no(Reason::AlreadyExists, why));
         }
         let moved = ChangeMembers::SetNodes(BTreeMap::from([(id, node.clone())]));
-        self.change_membership(moved).await?;
-        if id == self.member.id() {
-            return Ok(());
-        }
-        // openraft keeps using the old address for as long as this manager leads.
-        self.leadership.transfer(QUORUM_TIMEOUT).await?;
-        let why = "this manager has handed leadership over";
-        Err(Failure::no(Reason::NotLeader, why))
+        self.change_membership(moved).await
     }
 
     /// Waits until the learner has caught up, and promotes it to voter. Removes a learner that stalls.
@@ -460,6 +453,10 @@ fn to_failure(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Fai
         },
         ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => {
             let why = "another membership change is in progress; retry";
+            Failure::no(Reason::Overloaded, why)
+        }
+        ClientWriteError::ChangeMembershipError(ChangeMembershipError::UncommittedLeaderLog(_)) => {
+            let why = "the new leader has not committed an entry yet; retry";
             Failure::no(Reason::Overloaded, why)
         }
         other => Failure::no(Reason::NotAllowed, other.to_string()),

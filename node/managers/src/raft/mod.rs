@@ -5,8 +5,9 @@
 //!
 //! 1. Storage for openraft: `types`, `codec`, `runtime`, `settings`, `log`, `flush`, `state_machine`, `snapshot`, `compaction`, `data_dir`,
 //!    `sync_time`.
-//! 2. Identity and transport: `generation`, `admission`, `identity`, `acknowledged`, `round_trips`, `network`, `leader_id`.
-//! 3. `member`, the local Raft instance, and what needs only that: `heartbeat`, `leader_call`, `rollback`, `event_log`, `describe`,
+//! 2. Identity and transport: `generation`, `admission`, `identity`, `messages`, `acknowledged`, `round_trips`, `network`,
+//!    `leader_id`.
+//! 3. `member`, the local Raft instance, and what needs only that: `leader_call`, `rollback`, `event_log`, `describe`,
 //!    `manager_list`.
 //! 4. The parts of [`Group`], each with its own state: `outdated`, `probe`, `leadership`, `membership_steps`, `membership`. With them go
 //!    `bootstrap`, `join`, `discovery`, `moved`, `candidate`, `membership_repair`, `inbox` and `recover`.
@@ -29,7 +30,6 @@ mod features;
 mod flush;
 mod generation;
 mod group;
-mod heartbeat;
 mod identity;
 mod inbox;
 mod join;
@@ -42,6 +42,7 @@ mod member;
 mod membership;
 mod membership_repair;
 mod membership_steps;
+mod messages;
 mod moved;
 mod network;
 mod outdated;

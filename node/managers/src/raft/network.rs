@@ -9,6 +9,7 @@ use super::acknowledged::Acknowledged;
 use super::admission::{new_dir_id, reports_lost_entry};
 use super::codec;
 use super::identity::Identity;
+use super::messages::{AppendResponse, Candidacy};
 use super::round_trips::RoundTrips;
 use super::runtime::with_own_timeout;
 use super::types::{ManagerNode, Snapshot, TypeConfig, Vote};
@@ -18,7 +19,7 @@ use openraft::errors::{
 };
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
@@ -294,7 +295,8 @@ impl Peer {
 
     fn timeout(&self, kind: Kind, timeout: Duration) -> Timeout<TypeConfig> {
         let action = match kind {
-            Kind::Vote | Kind::PreVote => RPCTypes::Vote,
+            Kind::Vote => RPCTypes::Vote,
+            Kind::PreVote => RPCTypes::PreVote,
             Kind::TransferLeader => RPCTypes::TransferLeader,
             Kind::Append | Kind::Unspecified => RPCTypes::AppendEntries,
         };
@@ -378,12 +380,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let acknowledged = self.links.acknowledged();
         let bound = self.bound_id();
         let call = acknowledged.on_send(self.target, &bound, &rpc);
         let sent = Instant::now();
-        let response = self.call_bound(&bound, Kind::Append, &rpc).await?;
+        let response: AppendResponse = self.call_bound(&bound, Kind::Append, &rpc).await?;
         acknowledged.on_response(&call, &response);
         self.reject_if_rolled_back(&bound)?;
         // Only empty appends are measured, because the others include the peer's disk.
@@ -391,7 +393,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             let round_trips = self.links.round_trips();
             round_trips.record(self.target, sent.elapsed());
         }
-        Ok(response)
+        let result = response.into_result(&rpc);
+        result.ok_or_else(|| unreachable("the peer reported a conflict before the first entry"))
     }
 
     async fn vote(
@@ -399,7 +402,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Kind::Vote, &rpc).await
+        self.call(Kind::Vote, &Candidacy::from(rpc)).await
     }
 
     async fn pre_vote(
@@ -407,7 +410,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Kind::PreVote, &rpc).await
+        self.call(Kind::PreVote, &Candidacy::from(rpc)).await
     }
 
     async fn full_snapshot(

@@ -1,11 +1,11 @@
 //! openraft's Tokio runtime, with one difference: openraft's timeout does not apply to a call that has its own.
 //!
-//! openraft abandons a heartbeat after one heartbeat interval, and a vote after the minimum election timeout. Managers with a longer round
-//! trip would never get a response, and a leader would lose its lease although all followers follow it. `network` knows how long each call
-//! may take.
+//! openraft logs a failure if a heartbeat takes longer than one heartbeat interval, or a vote longer than the minimum election timeout.
+//! Healthy managers with a longer round trip would fill their logs with these warnings. `network` knows how long each call may take.
 
+use openraft::OptionalSend;
 use openraft::async_runtime::AsyncRuntime;
-use openraft::{OptionalSend, TokioRuntime};
+use openraft_rt_tokio::TokioRuntime;
 use std::cell::Cell;
 use std::fmt;
 use std::future::poll_fn;

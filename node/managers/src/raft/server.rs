@@ -11,11 +11,12 @@ use super::identity::group_of;
 use super::join::{AssignedId, JoinRequest, assigned_id};
 use super::leader_call::{LeaderRequest, ManagerChange, Timed};
 use super::member::not_leader;
+use super::messages::{AppendResponse, Candidacy};
 use super::network::SnapshotHeader;
 use super::snapshot;
 use super::types::Snapshot;
 use bytes::{Bytes, BytesMut};
-use openraft::raft::AppendEntriesResponse;
+use openraft::async_runtime::WatchReceiver;
 use serde::Serialize;
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
@@ -135,6 +136,10 @@ pub(super) async fn dispatch(group: &Group, request: RaftRequest) -> Result<Byte
     if !allowed_if_rolled_back && admission.is_rolled_back() {
         return Err(admission.not_readmitted().into());
     }
+    let vote_request = || {
+        let own = raft.metrics().borrow_watched().vote;
+        decode(payload).map(|candidacy: Candidacy| candidacy.into_request(own))
+    };
     match request.kind() {
         Kind::Append => {
             calls.append.fetch_add(1, Ordering::Relaxed);
@@ -142,23 +147,23 @@ pub(super) async fn dispatch(group: &Group, request: RaftRequest) -> Result<Byte
             let entries = decode(payload)?;
             group.outdated.check_leader_log(&entries)?;
             let response = raft.append_entries(entries).await;
-            let response = response.map_err(|e| stopped(&e))?;
+            let response = AppendResponse::from(response.map_err(|e| stopped(&e))?);
             // A deposed leader that does not receive the responses must not count as the leader, or the lack of a real one would go
             // unnoticed.
-            if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            if !matches!(response, AppendResponse::HigherVote(_)) {
                 admission.on_leader_call(arrived);
             }
             encode(&response)
         }
         Kind::Vote => {
             calls.vote.fetch_add(1, Ordering::Relaxed);
-            encode(&raft.vote(decode(payload)?).await.map_err(|e| stopped(&e))?)
+            encode(&raft.vote(vote_request()?).await.map_err(|e| stopped(&e))?)
         }
         Kind::PreVote => {
             calls.pre_vote.fetch_add(1, Ordering::Relaxed);
             encode(
                 &raft
-                    .pre_vote(decode(payload)?)
+                    .pre_vote(vote_request()?)
                     .await
                     .map_err(|e| stopped(&e))?,
             )

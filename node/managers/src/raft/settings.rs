@@ -105,11 +105,11 @@ impl RaftSettings {
             replication_lag_threshold: u64::MAX / 2,
             // The log also limits the bytes of one message.
             max_payload_entries: 64,
-            backoff: "20ms 40ms ...200ms".to_string(),
+            backoff: Some("20ms 40ms ...200ms".to_string()),
             enable_pre_vote: Some(true),
             // openraft sees a follower's log shrink only while the follower is readmitted; see `acknowledged`.
             allow_log_reversion: Some(true),
-            // By default a restarted leader would resume leading without a new term.
+            // By default a restarted leader would campaign at once, without a pre-vote.
             enable_leader_restore: Some(false),
             // A leader that is removed hands over first, see `Group::remove_manager`.
             removed_leader_step_down: StepDownPolicy::Never,

@@ -6,9 +6,7 @@
 use super::codec;
 use super::compaction::EntrySizes;
 use super::snapshot::{self, Header, Snapshots};
-use super::types::{
-    LogId, ManagerNode, Membership, Proposal, Reply, Snapshot, SnapshotMeta, TypeConfig,
-};
+use super::types::{LogId, Membership, Reply, Snapshot, SnapshotMeta, TypeConfig};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -26,7 +24,7 @@ use understudy_runtime::machine::Machine;
 use understudy_runtime::memory::heap;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
-type Payload = EntryPayload<Proposal, u64, ManagerNode>;
+type Payload = openraft::type_config::alias::EntryPayloadOf<TypeConfig>;
 
 /// A snapshot waits until the log has grown by this much for each client id. So the cost of snapshots for each entry does
 /// not grow with the number of ids.
@@ -317,6 +315,7 @@ async fn on_a_thread<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::types::Proposal;
     use openraft::testing::log_id;
     use understudy_proto::{ClientId, RequestId, Sequence};
     use understudy_protocol::tables::{Command, Envelope};

@@ -386,6 +386,7 @@ impl Task {
     }
 
     /// Sends SIGTERM, and SIGKILL after the grace period. Fails if the process survives both.
+    #[expect(clippy::result_large_err, reason = "a process rarely stops")]
     async fn terminate(
         &mut self,
         mut running: Running,

@@ -78,7 +78,7 @@ struct Wait {
     waiter: Arc<WaiterState>,
 }
 
-type Waits = SmallVec<[Wait; 1]>;
+type Waits = SmallVec<Wait, 1>;
 
 impl Waiter {
     pub fn new(prefix: Bytes) -> Waiter {

@@ -18,7 +18,7 @@ use understudy_proto::{ClientId, LogPosition, RequestId, Sequence, ShardId, Vers
 use understudy_protocol::store::Generation;
 
 /// A stored key. Only long object keys need a heap allocation.
-pub(super) type Key = SmallVec<[u8; 48]>;
+pub(super) type Key = SmallVec<u8, 48>;
 
 /// A column family.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -111,12 +111,14 @@ pub fn object(shard: ShardId, generation: Generation, key: &[u8]) -> Vec<u8> {
 pub(super) fn inline_object(shard: ShardId, generation: Generation, key: &[u8]) -> Key {
     let mut bytes = [0; 48];
     let Some(rest) = bytes.get_mut(GENERATION_END..GENERATION_END + key.len()) else {
-        return Key::from_vec(object(shard, generation, key));
+        return Key::from(object(shard, generation, key));
     };
     rest.copy_from_slice(key);
     bytes[..SHARD_END].copy_from_slice(&shard.0.to_be_bytes());
     bytes[SHARD_END..GENERATION_END].copy_from_slice(&generation.to_be_bytes());
-    Key::from_buf_and_len(bytes, GENERATION_END + key.len())
+    let mut inline = Key::from(bytes);
+    inline.truncate(GENERATION_END + key.len());
+    inline
 }
 
 pub fn record(shard: ShardId, generation: Generation, version: Version) -> [u8; 20] {

@@ -58,8 +58,10 @@ pub fn from_hex(text: &str) -> Result<Vec<u8>, String> {
         return Err("is not valid hex: it has an odd number of digits".to_string());
     }
     let pairs = digits
-        .chunks_exact(2)
-        .map(|pair| match (digit(pair[0]), digit(pair[1])) {
+        .as_chunks()
+        .0
+        .iter()
+        .map(|&[high, low]| match (digit(high), digit(low)) {
             (Some(high), Some(low)) => Ok((high * 16 + low) as u8),
             _ => Err("is not valid hex".to_string()),
         });

@@ -49,7 +49,7 @@ pub fn found_document<'a>(
 pub fn encode_written(detailed: &DetailedWritten, expiries: &[(usize, Expiry)]) -> Vec<u8> {
     let written = &detailed.written;
     let (mut out, declined) = (Writer(Vec::with_capacity(384)), written.declined.as_ref());
-    let outcome = Some(&written.outcome).filter(|_| declined.is_none());
+    let outcome = declined.is_none().then_some(&written.outcome);
     out.value(r#"{"conflict":"#, written.conflict);
     out.value(r#","copies_durable":"#, written.copies_durable);
     if let Some(declined) = declined {

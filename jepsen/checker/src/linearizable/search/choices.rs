@@ -12,7 +12,7 @@ impl<M: Model> Search<'_, M> {
     pub(super) fn choices(
         &mut self,
         configuration: &Configuration,
-    ) -> (SmallVec<[Choice; 8]>, Blocked) {
+    ) -> (SmallVec<Choice, 8>, Blocked) {
         let mut choices = SmallVec::new();
         let mut blocked = Blocked::new();
         let Event::Return(target) = self.events[configuration.at as usize] else {
@@ -84,7 +84,7 @@ impl<M: Model> Search<'_, M> {
         &mut self,
         configuration: &Configuration,
         kind: u32,
-        choices: &mut SmallVec<[Choice; 8]>,
+        choices: &mut SmallVec<Choice, 8>,
     ) {
         let class = self.kinds[kind as usize].class;
         let after = self.model.step(configuration.state, class);
@@ -99,13 +99,13 @@ impl<M: Model> Search<'_, M> {
     fn offer_needed_unknown(
         &mut self,
         configuration: &Configuration,
-        choices: &mut SmallVec<[Choice; 8]>,
+        choices: &mut SmallVec<Choice, 8>,
         blocked: &mut Blocked,
     ) {
         if self.kinds.is_empty() {
             return;
         }
-        let mut required: SmallVec<[State; 16]> = SmallVec::new();
+        let mut required: SmallVec<State, 16> = SmallVec::new();
         for slot in 0..self.slots {
             let call = self.cursor.open[slot];
             if call == NEVER || is_set(&configuration.done, slot) {
@@ -120,7 +120,7 @@ impl<M: Model> Search<'_, M> {
         let mut at = 0;
         while let Some(value) = required.get(at).copied() {
             at += 1;
-            let mut offered: SmallVec<[u32; 8]> = SmallVec::new();
+            let mut offered: SmallVec<u32, 8> = SmallVec::new();
             let values = self.values.as_ref().expect("this model has plain values");
             // Kinds come after calls in the list of writers.
             for writer in values.writers.get(&value).into_iter().flatten().rev() {
@@ -149,10 +149,10 @@ impl<M: Model> Search<'_, M> {
     fn offer_suppliers(
         &mut self,
         configuration: &Configuration,
-        choices: &mut SmallVec<[Choice; 8]>,
+        choices: &mut SmallVec<Choice, 8>,
         blocked: &mut Blocked,
     ) {
-        let mut offered: SmallVec<[u32; 8]> = SmallVec::new();
+        let mut offered: SmallVec<u32, 8> = SmallVec::new();
         for slot in 0..self.slots {
             let call = self.cursor.open[slot];
             if call == NEVER || is_set(&configuration.done, slot) {

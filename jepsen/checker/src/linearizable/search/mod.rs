@@ -75,7 +75,7 @@ struct Key {
 
 struct Frame {
     configuration: Configuration,
-    choices: SmallVec<[Choice; 8]>,
+    choices: SmallVec<Choice, 8>,
     next: u32,
     /// The kinds that the search needed from this frame on, but whose calls were all used.
     blocked: Blocked,
@@ -83,7 +83,7 @@ struct Frame {
     bytes: usize,
 }
 
-type Blocked = SmallVec<[u32; 4]>;
+type Blocked = SmallVec<u32, 4>;
 
 #[derive(Clone, Copy)]
 enum Choice {
@@ -108,7 +108,7 @@ pub struct Search<'a, M> {
     values: Option<Values>,
     ahead: Option<Ahead>,
     cursor: Cursor,
-    failed: FxHashMap<Key, SmallVec<[Used; 1]>>,
+    failed: FxHashMap<Key, SmallVec<Used, 1>>,
     /// For each class, the last round in which it was offered, and its index among that round's choices.
     offered: Vec<(u64, u32)>,
     round: u64,
@@ -145,7 +145,7 @@ impl<M: Model> Search<'_, M> {
         let mut configuration = Configuration {
             at: 0,
             state: self.start,
-            done: SmallVec::from_elem(0, self.slots.div_ceil(64)),
+            done: std::iter::repeat_n(0, self.slots.div_ceil(64)).collect(),
             used: Used::new(),
             resets: 0,
             before_unknown: NONE,
@@ -245,7 +245,7 @@ impl<M: Model> Search<'_, M> {
         sets.push(configuration.used);
         match old_len {
             // The size is doubled, because a hash table that has just grown is half empty.
-            0 => 2 * size_of::<(Key, SmallVec<[Used; 1]>)>() + heap,
+            0 => 2 * size_of::<(Key, SmallVec<Used, 1>)>() + heap,
             old_len if sets.len() > old_len => size_of::<Used>() + heap,
             _ => 0,
         }

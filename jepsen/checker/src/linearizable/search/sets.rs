@@ -2,10 +2,10 @@
 
 use smallvec::SmallVec;
 
-pub type Bits = SmallVec<[u64; 2]>;
+pub type Bits = SmallVec<u64, 2>;
 
 /// The used unknown calls as (kind, count), sorted by kind.
-pub type Used = SmallVec<[(u32, u32); 2]>;
+pub type Used = SmallVec<(u32, u32), 2>;
 
 pub fn is_set(bits: &Bits, at: usize) -> bool {
     bits[at / 64] >> (at % 64) & 1 == 1
@@ -36,9 +36,9 @@ pub fn is_within(less: &Used, more: &Used) -> bool {
 }
 
 /// Returns the bytes that the vector has on the heap.
-pub fn heap<A: smallvec::Array>(vector: &SmallVec<A>) -> usize {
+pub fn heap<T, const N: usize>(vector: &SmallVec<T, N>) -> usize {
     if vector.spilled() {
-        vector.capacity() * size_of::<A::Item>()
+        vector.capacity() * size_of::<T>()
     } else {
         0
     }

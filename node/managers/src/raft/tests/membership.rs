@@ -248,7 +248,7 @@ async fn each_of_many_added_managers_votes_while_others_write() {
     let mut cluster = Cluster::start(1).await;
     let first = cluster.group(1).clone();
     let writing = tokio::spawn(async move {
-        for sequence in 2_000_000.. {
+        for sequence in 2_000_000..=u64::MAX {
             let _ = first.propose(bind(sequence, "busy", "e"), TIMEOUT).await;
         }
     });

@@ -286,7 +286,7 @@ fn load(database: &Database, lookup: &Lookup, score: &AtomicU32) -> usize {
     let began = Instant::now();
     let bytes = database.load(lookup);
     let is_slow = began.elapsed() >= SLOW_LOAD;
-    let _ = score.fetch_update(Relaxed, Relaxed, |score| match is_slow {
+    let _ = score.try_update(Relaxed, Relaxed, |score| match is_slow {
         true => Some(SCORE_MAX.min(score + SLOW_LOAD_SCORE)),
         false => score.checked_sub(1),
     });

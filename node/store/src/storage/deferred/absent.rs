@@ -46,7 +46,7 @@ impl AbsentKeys {
         }
         let value = read()?;
         if value.is_none() {
-            *slot.lock() = Some((rotations, Key::from_slice(key)));
+            *slot.lock() = Some((rotations, Key::from(key)));
         }
         Ok(value)
     }

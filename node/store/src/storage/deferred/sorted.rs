@@ -97,11 +97,8 @@ impl Sorted {
     pub(super) fn apply(&mut self, round: &Encoded, entry: &Entry<'_>, patched: &Patched) {
         let shared = |part| round.bytes().slice_ref(part);
         let (key, value) = match entry.change() {
-            Change::Key(key, value) => (Key::from_slice(key), value.map(shared).map(Value::Stored)),
-            Change::Patch(key, _) => (
-                Key::from_slice(key),
-                Some(Value::Stored(patched[key].clone())),
-            ),
+            Change::Key(key, value) => (Key::from(key), value.map(shared).map(Value::Stored)),
+            Change::Patch(key, _) => (Key::from(key), Some(Value::Stored(patched[key].clone()))),
             Change::Put(put) => (
                 put.object_key(entry.shard),
                 Some(Value::Put(shared(put.record))),

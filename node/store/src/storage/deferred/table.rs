@@ -113,7 +113,7 @@ impl Table {
             .into_stored();
         let object = patch::apply(&base, patch)?;
         let bytes = object.len();
-        let old = self.patched.insert(Key::from_slice(key), object);
+        let old = self.patched.insert(Key::from(key), object);
         // The sorted index may keep an earlier value.
         Some(2 * bytes.saturating_sub(old.map_or(0, |old| old.len())) + bytes / PATCHES_PER_COPY)
     }

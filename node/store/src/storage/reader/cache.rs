@@ -21,7 +21,7 @@ impl Lookup {
     pub fn dedup(shard: ShardId, generation: Generation, id: RequestId) -> Lookup {
         Lookup(
             Family::Dedup,
-            Key::from_slice(&keys::dedup(shard, generation, id)),
+            Key::from(&keys::dedup(shard, generation, id)),
         )
     }
 }

@@ -101,7 +101,7 @@ async fn an_intent_blocks_only_scans_of_its_range_and_a_lookup_shows_it() {
             add(format!("{{{tag}}}due/{writer}"), 1),
         ];
         writers.spawn(async move {
-            for number in 0.. {
+            for number in 0..=usize::MAX {
                 numbers[writer].store(number, Relaxed);
                 let transfer = request(&format!("{writer}-{number}"), ops.clone());
                 drop(objects.execute(transfer).await);
