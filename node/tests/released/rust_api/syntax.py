@@ -25,6 +25,8 @@ class Syntax:
         match node:
             case None:
                 return ""
+            case {"primitive": "never"}:
+                return "!"
             case {"primitive": name} | {"generic": name} | {"lifetime": name} | {"const": {"expr": name}}:
                 return str(name)
             case {"type": inner}:
