@@ -168,6 +168,7 @@ impl Group {
             identity,
             config,
             stopping: AtomicBool::new(false),
+            calls_running: Default::default(),
             log_closed: Mutex::new(Some(log_closed)),
         }));
         group.raft.runtime_config().elect(false);
@@ -422,7 +423,7 @@ impl Group {
         self.leadership.acknowledged().await
     }
 
-    /// Transfers leadership to the most advanced voter, and waits until another manager leads.
+    /// Transfers leadership to the most advanced voter that responds, and waits until another manager leads.
     pub async fn transfer_leadership(&self, timeout: Duration) -> Result<(), Failure> {
         self.leadership.transfer(timeout).await
     }

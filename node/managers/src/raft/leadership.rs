@@ -159,19 +159,25 @@ impl Leadership {
         (own_entry_applied && is_open).then_some(leader.term)
     }
 
-    /// Transfers leadership to the most advanced voter, and returns when another manager leads. From now on this manager responds to no node
-    /// heartbeats until it is elected again.
+    /// Transfers leadership to the [successor](Self::successor), and returns when another manager leads. Once the transfer has begun, this
+    /// manager responds to no node heartbeats until it is elected again.
     ///
-    /// A leader that transfers stops its Raft heartbeats, so the others hold an election if the target does not take over. If this manager
-    /// wins that election, the transfer is repeated.
+    /// A leader that transfers stops its Raft heartbeats, so an election follows if the target does not take over. If this manager
+    /// wins that election, the transfer is repeated with a voter that has responded in the new term.
     pub(super) async fn transfer(&self, timeout: Duration) -> Result<(), Failure> {
         let end = Instant::now() + timeout;
         let mut requested = None;
         loop {
             let now = self.member.leader();
             if now.here && requested != Some(now.term) {
-                self.begin_transfer(now.term).await?;
-                requested = Some(now.term);
+                if self.member.membership().voter_ids().eq([self.member.id()]) {
+                    let why = "there is no other manager to lead";
+                    return Err(Failure::no(Reason::NotAllowed, why));
+                }
+                if let Some(target) = self.successor() {
+                    self.begin_transfer(now.term, target).await?;
+                    requested = Some(now.term);
+                }
             } else if !now.here && now.leader.is_some_and(|leader| leader != self.member.id()) {
                 return Ok(());
             }
@@ -183,28 +189,21 @@ impl Leadership {
         }
     }
 
-    async fn begin_transfer(&self, term: u64) -> Result<(), Failure> {
-        let Some(target) = self.furthest_voter() else {
-            let why = "there is no other manager to lead";
-            return Err(Failure::no(Reason::NotAllowed, why));
-        };
+    async fn begin_transfer(&self, term: u64, target: u64) -> Result<(), Failure> {
         self.closed_term.fetch_max(term, Ordering::SeqCst);
         let requested = self.member.raft.trigger().transfer_leader(target).await;
         requested.map_err(|error| stopped(&error))
     }
 
-    fn furthest_voter(&self) -> Option<u64> {
+    /// Returns the most advanced of the other voters that respond in this term. Among equals, the last response decides.
+    pub(super) fn successor(&self) -> Option<u64> {
+        let silent = self.member.silent_managers();
         let metrics = self.member.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let matched = metrics.replication.as_ref()?;
-        let voters = metrics
-            .membership_config
-            .voter_ids()
-            .filter(|id| *id != self.member.id());
-        voters.max_by_key(|id| {
-            matched
-                .get(id)
-                .and_then(|matched| matched.map(|id| id.index))
-        })
+        let (matched, responded) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
+        let voters = metrics.membership_config.voter_ids();
+        voters
+            .filter(|id| *id != self.member.id() && !silent.contains(id))
+            .max_by_key(|id| (matched.get(id), responded.get(id)))
     }
 }

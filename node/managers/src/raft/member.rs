@@ -10,7 +10,7 @@ use super::settings::{GroupConfig, RaftSettings};
 use super::state_machine::{Raft, TablesView};
 use super::types::{LogId, ManagerNode, Membership, TypeConfig};
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::errors::{Fatal, LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::Linearizer;
 use openraft::{Instant as _, LinearizerOption};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{RwLock, oneshot, watch};
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::GreetRequest;
 use understudy_protocol::tables::Tables;
@@ -31,6 +31,7 @@ use understudy_wire::manager_calls::{MANAGER_BINDINGS, from_seen_tables};
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time that openraft gets to report why it stopped, after the state machine's task has ended.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
+const TABLES_PANICKED: &str = "the tables' task has panicked";
 
 /// This manager's view of the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +64,8 @@ pub struct Member {
     pub(super) config: GroupConfig,
     /// Set when a stop is requested. Raft takes a moment to shut down.
     pub(super) stopping: AtomicBool,
+    /// Each call of another manager holds a read lock. openraft logs an error for a call that its shutdown interrupts.
+    pub(super) calls_running: RwLock<()>,
     /// Resolves when the log's database is closed.
     pub(super) log_closed: Mutex<Option<oneshot::Receiver<()>>>,
 }
@@ -302,6 +305,10 @@ impl Member {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             match &metrics.running_state {
+                // openraft gives no cause if it finds the state machine's task gone.
+                Err(Fatal::Stopped) if !self.stopping.load(Ordering::Relaxed) => {
+                    TABLES_PANICKED.to_string()
+                }
                 Err(why) => why.to_string(),
                 Ok(()) => "its task has panicked".to_string(),
             }
@@ -313,7 +320,7 @@ impl Member {
         }
         // openraft reports an error of the state machine, but would notice a panic there only with the next entry.
         let reason = tokio::time::timeout(REASON_TIMEOUT, stopped).await;
-        reason.unwrap_or_else(|_| "the tables' task has panicked".to_string())
+        reason.unwrap_or_else(|_| TABLES_PANICKED.to_string())
     }
 
     pub(super) fn has_stopped(&self) -> bool {
@@ -331,9 +338,11 @@ impl Member {
         running.as_ref().map_err(stopped).copied()
     }
 
-    /// Stops at once. On return the data directory can be opened again, unless the timeout expired.
+    /// Stops without a leadership transfer. On return the data directory can be opened again, unless the timeout expired.
     pub async fn stop(&self, timeout: Duration) {
         self.stopping.store(true, Ordering::Relaxed);
+        let grace = timeout.min(self.config.raft.election_timeout_max);
+        let _ = tokio::time::timeout(grace, self.calls_running.write()).await;
         // Acknowledged entries are durable, and unacknowledged ones may be lost.
         let _ = tokio::time::timeout(timeout, self.raft.shutdown()).await;
         self.identity.close();
@@ -356,9 +365,9 @@ pub(super) fn not_leader(error: &impl fmt::Display) -> Failure {
     )
 }
 
-pub(super) fn stopped(error: &openraft::errors::Fatal<TypeConfig>) -> Failure {
+pub(super) fn stopped(error: &Fatal<TypeConfig>) -> Failure {
     let reason = match error {
-        openraft::errors::Fatal::StorageError(_) => Reason::StorageFailed,
+        Fatal::StorageError(_) => Reason::StorageFailed,
         _ => Reason::Stopping,
     };
     Failure::unknown(

@@ -93,6 +93,9 @@ impl Changes {
             let took_ms = started.elapsed().as_millis() as u64;
             match &outcome {
                 Ok(()) => tracing::info!(took_ms, "membership: finished {request}"),
+                Err(failure) if failure.reason == Reason::NotLeader => {
+                    tracing::info!(%failure, took_ms, "membership: only the leader can finish {request}")
+                }
                 Err(failure) => tracing::warn!(%failure, took_ms, "membership: failed {request}"),
             }
             sender.send_replace(Some(outcome));

@@ -103,8 +103,7 @@ impl Reconfigurer {
         self.change_membership(nothing_more).await
     }
 
-    /// A manager can be elected while it is being removed. It must not finish the removal itself, because it would then lead a group that
-    /// it is not in and that rejects it.
+    /// A manager can be elected while it is being removed. It transfers leadership, because it must not lead a group that it is not in.
     async fn hand_over_if_leaving(&self) -> Result<(), Failure> {
         let members = self.member.membership();
         let next = members.membership().get_joint_config().last();
@@ -261,13 +260,13 @@ impl Reconfigurer {
         if manager.voter && managers.iter().filter(|manager| manager.voter).count() == 1 {
             return refuse("the last manager cannot be removed".to_string());
         }
+        if manager.voter {
+            self.check_quorum(id).await?;
+        }
         if id == self.member.id() {
             self.leadership.transfer(QUORUM_TIMEOUT).await?;
             let why = "this manager has handed leadership over";
             return Err(Failure::no(Reason::NotLeader, why));
-        }
-        if manager.voter {
-            self.check_quorum(id).await?;
         }
         // The binding goes first, because `probe` reports a manager as removed if it is neither bound nor a member.
         self.unbind(format!("{DIR_BINDINGS}{id}")).await?;

@@ -55,17 +55,21 @@ async fn a_panic_of_any_of_its_tasks_ends_the_group() {
     let why = timeout(TIMEOUT, group.failed()).await.unwrap();
     assert!(why.contains("panicked"), "{why}");
 
-    let cluster = Cluster::start(1).await;
-    cluster.put(1, 1).await;
-    let group = cluster.group(1).clone();
-    let raft = group.raft.clone();
-    tokio::spawn(async move { raft.with_state_machine(panics).await });
-    // The state machine's task is gone. Raft's own task reports that only if there is an entry to apply.
-    let why = timeout(TIMEOUT, group.failed()).await.unwrap();
-    assert!(
-        why.contains("closed") || why.contains("tables' task"),
-        "{why}"
-    );
+    // Raft's own task notices that the state machine's task is gone only if there is an entry to apply.
+    for has_entry in [false, true] {
+        let cluster = Cluster::start(1).await;
+        cluster.put(1, 1).await;
+        let group = cluster.group(1).clone();
+        let raft = group.raft.clone();
+        tokio::spawn(async move { raft.with_state_machine(panics).await });
+        if has_entry {
+            group.view.state_machine_ended().await;
+            let proposing = group.leadership.propose(bind(2, "n2", "e"), TIMEOUT);
+            proposing.await.unwrap_err();
+        }
+        let why = timeout(TIMEOUT, group.failed()).await.unwrap();
+        assert!(why.contains("tables' task"), "{why}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

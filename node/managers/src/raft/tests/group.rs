@@ -1,9 +1,13 @@
 //! Groups of managers in one process, over loopback: elections, crashes, snapshots, changes of members, reads.
 
 use super::{TIMEOUT, bind, copy_dir, envelope};
+use crate::raft::codec;
 use crate::raft::server::dispatch;
+use crate::raft::types::{LogId, TypeConfig};
 use crate::raft::{Exclusion, Group, GroupConfig, ManagerNode, RaftServer, RaftSettings};
 use openraft::async_runtime::WatchReceiver;
+use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse};
+use openraft::vote::RaftLeaderId;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -576,6 +580,28 @@ async fn a_clean_stop_hands_leadership_over() {
     let third = cluster.leader().await;
     cluster.put(third, 1).await;
     stopping.kill().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stop_lets_a_running_call_finish() {
+    let raft = RaftSettings {
+        election_timeout_max: TIMEOUT,
+        ..RaftSettings::default()
+    };
+    let cluster = Cluster::start_with(1, raft).await;
+    let group = cluster.group(cluster.leader().await);
+    // The call waits for the minimum election timeout, because the entry never arrives.
+    let vote = group.raft.metrics().borrow_watched().vote;
+    let missing = LogId::new(vote.leader_id.to_committed(), 1_000_000);
+    let offer = TransferLeaderRequest::<TypeConfig>::new(vote, 1, Some(missing));
+    let request = RaftRequest {
+        kind: Kind::TransferLeader.into(),
+        payload: codec::encode_bytes(&offer).unwrap(),
+        ..RaftRequest::default()
+    };
+    let (response, ()) = tokio::join!(biased; dispatch(group, request), group.stop(TIMEOUT));
+    let response: TransferLeaderResponse<TypeConfig> = codec::decode(&response.unwrap()).unwrap();
+    assert!(response.is_err(), "the entry is missing");
 }
 
 #[tokio::test(flavor = "multi_thread")]

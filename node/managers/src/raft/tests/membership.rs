@@ -191,6 +191,36 @@ async fn a_voter_that_the_quorum_needs_is_not_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn leadership_is_not_offered_to_a_silent_manager_or_for_a_refused_removal() {
+    for lowest_is_down in [false, true] {
+        let mut cluster = Cluster::start(3).await;
+        let first = cluster.leader().await;
+        let others: Vec<u64> = (1..=3).filter(|id| *id != first).collect();
+        let down = others[usize::from(!lowest_is_down)];
+        until("the logs are equal", || {
+            let managers = cluster.group(first).managers();
+            managers.iter().all(|it| it.matched == managers[0].matched)
+        })
+        .await;
+        cluster.kill(down).await;
+        let leader = cluster.leader().await;
+        let (group, up) = (cluster.group(leader), cluster.other_than(leader));
+        until("the leader knows which manager is down", || {
+            group.silent_managers() == [down]
+        })
+        .await;
+        assert_eq!(group.leadership.successor(), Some(up));
+
+        let failure = group.remove_manager(leader, TIMEOUT).await.unwrap_err();
+        assert_eq!(failure.reason, Reason::NotAllowed, "{failure}");
+        let offers = &cluster.group(up).calls().transfer_leader;
+        assert_eq!(offers.load(std::sync::atomic::Ordering::Relaxed), 0);
+
+        group.transfer_leadership(TIMEOUT).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_manager_that_is_reached_elsewhere_is_added_again_with_its_directory() {
     for size in [1, 3] {
         let mut cluster = Cluster::start(size).await;
