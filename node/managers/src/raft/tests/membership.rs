@@ -197,9 +197,14 @@ async fn leadership_is_not_offered_to_a_silent_manager_or_for_a_refused_removal(
         let first = cluster.leader().await;
         let others: Vec<u64> = (1..=3).filter(|id| *id != first).collect();
         let down = others[usize::from(!lowest_is_down)];
-        until("the logs are equal", || {
-            let managers = cluster.group(first).managers();
-            managers.iter().all(|it| it.matched == managers[0].matched)
+        // The bindings are the last entries, so the manager that is down stays as advanced as the others.
+        until("the logs are complete and equal", || {
+            let group = cluster.group(first);
+            let managers = group.managers();
+            managers.iter().all(|it| {
+                !group.admission().bound_dir_id(it.id).is_empty()
+                    && it.matched == managers[0].matched
+            })
         })
         .await;
         cluster.kill(down).await;
