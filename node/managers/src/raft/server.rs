@@ -125,8 +125,8 @@ impl RaftService for RaftServer {
 
 pub(super) async fn dispatch(group: &Group, request: RaftRequest) -> Result<Bytes, Status> {
     let (raft, calls, payload) = (&group.raft, group.calls(), &request.payload);
-    // A stopping leader offers leadership to managers that may have just stopped too. openraft would log such a call as an error.
     let _running = group.calls_running.read().await;
+    // A stopping leader offers leadership to managers that may have just stopped too. openraft would log such a call as an error.
     group.check_running()?;
     let admission = group.admission();
     let allowed_if_rolled_back = match request.kind() {
