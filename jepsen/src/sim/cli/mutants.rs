@@ -72,14 +72,16 @@ impl Mutants {
 /// longer catches its mutant, the normal search runs.
 const CAUGHT_BY: &[(Mutant, u64)] = &[
     (Mutant::LeaselessBeaconResets, 186),
-    (Mutant::JudgeMembersByOwnCommit, 657),
+    (Mutant::JudgeMembersByOwnCommit, 98),
     (Mutant::TrimWhatJoiningCopyLacks, 37),
-    (Mutant::ForgetWhatWasAsked, 431),
+    (Mutant::ForgetWhatWasAsked, 677),
     (Mutant::PlaceOnLostStores, 68),
     (Mutant::AnswerIsProgress, 69),
     (Mutant::BelieveOldTables, 87),
-    (Mutant::RelayDeltaFromAnyPosition, 190),
-    (Mutant::OutcomeProvesEffect, 717),
+    (Mutant::RelayDeltaFromAnyPosition, 118),
+    (Mutant::OutcomeProvesEffect, 859),
+    (Mutant::SkipCompareAndSet, 171),
+    (Mutant::AbortLaterEpoch, 1_000_000_378),
 ];
 
 /// Runs seeds with a mutant in a child process. Returns its exit status and the failure that it printed.
