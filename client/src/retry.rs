@@ -306,6 +306,12 @@ impl RetryPolicy {
         self.attempts.may_have_run()
     }
 
+    /// Returns the shard's epoch when the last replica was chosen, or else when the round began.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn last_epoch(&self) -> Epoch {
+        self.tried.last().map_or(self.epoch, |(_, epoch)| *epoch)
+    }
+
     /// Returns the request's final error, given that something other than an attempt ends it with `error`.
     #[cfg(feature = "grpc")]
     pub(crate) fn finalize(&self, error: Error) -> Error {

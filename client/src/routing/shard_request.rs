@@ -18,9 +18,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use understudy_proto::NodeId;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::v1::{stream_answer, stream_item};
+use understudy_proto::{Epoch, NodeId};
 
 /// A read or write: builds its message and parses the response.
 pub(crate) trait ShardRequest {
@@ -69,7 +69,13 @@ impl Destination<'_> {
         loop {
             step = match step {
                 Step::Ask { node, forward } => match self
-                    .attempt(request, node, forward, &mut timed_out_at)
+                    .attempt(
+                        request,
+                        node,
+                        policy.last_epoch(),
+                        forward,
+                        &mut timed_out_at,
+                    )
                     .await
                 {
                     Ok(response) => return Ok(response),
@@ -83,7 +89,7 @@ impl Destination<'_> {
                     policy.on_managers(response, shard, self.time_left(), rand::random())
                 }
                 Step::Wait(pause) => {
-                    Box::pin(self.wait(pause)).await;
+                    Box::pin(self.wait(pause, policy.last_epoch())).await;
                     if self.time_left().is_zero() {
                         return Err(policy.give_up());
                     }
@@ -104,11 +110,12 @@ impl Destination<'_> {
         Ok(policy.start(shard))
     }
 
-    /// `timed_out_at` is the first node at which an attempt of the request has timed out.
+    /// `node` was chosen in `epoch`. `timed_out_at` is the first node at which an attempt of the request has timed out.
     async fn attempt<R: ShardRequest>(
         &self,
         request: &R,
         node: NodeId,
+        epoch: Epoch,
         forward: bool,
         timed_out_at: &mut Option<NodeId>,
     ) -> Result<R::Response, AttemptError> {
@@ -162,7 +169,7 @@ impl Destination<'_> {
                 }
             });
             match is_extended {
-                true => Box::pin(self.within_epoch(sending)).await,
+                true => Box::pin(self.within_epoch(epoch, sending)).await,
                 false => sending.await,
             }
         };
@@ -232,34 +239,35 @@ impl Destination<'_> {
     /// Abandons an attempt if the shard's epoch changes, so that a long timeout does not delay a failover.
     async fn within_epoch<T>(
         &self,
+        epoch: Epoch,
         attempt: impl Future<Output = Result<T, AttemptError>>,
     ) -> Result<T, AttemptError> {
         tokio::select! {
             biased;
             response = attempt => response,
-            () = self.new_epoch() => Err(AttemptError::Lost("the shard's primary was replaced".to_string())),
+            () = self.end_of(epoch) => Err(AttemptError::Lost("the shard's primary was replaced".to_string())),
         }
     }
 
-    /// Waits for `pause`, or until the shard's epoch changes.
-    async fn wait(&self, pause: Duration) {
-        let _ = timeout_at(self.deadline.min(Instant::now() + pause), self.new_epoch()).await;
+    /// Waits for `pause`, or until the end of `epoch`.
+    async fn wait(&self, pause: Duration, epoch: Epoch) {
+        let _ = timeout_at(
+            self.deadline.min(Instant::now() + pause),
+            self.end_of(epoch),
+        )
+        .await;
     }
 
-    async fn new_epoch(&self) {
-        let mut changes = self.cache.changes();
-        let old_epoch = self.epoch(changes.borrow_and_update().as_deref());
-        while changes.changed().await.is_ok() {
-            if self.epoch(changes.borrow_and_update().as_deref()) != old_epoch {
-                return;
-            }
-        }
-        std::future::pending().await
-    }
-
-    fn epoch(&self, route: Option<&Route>) -> Option<u64> {
-        let shard = route?.shards.get(self.index as usize)?;
-        Some(shard.epoch.0)
+    /// Returns when the shard has another epoch, which may already be the case.
+    async fn end_of(&self, epoch: Epoch) {
+        let has_ended = |route: &Option<Arc<Route>>| {
+            let shard = route
+                .as_ref()
+                .and_then(|it| it.shards.get(self.index as usize));
+            shard.is_none_or(|shard| shard.epoch != epoch)
+        };
+        // The cache owns the sender, so the channel cannot close.
+        let _ = self.cache.changes().wait_for(has_ended).await;
     }
 
     fn time_left(&self) -> Duration {

@@ -4,9 +4,11 @@
 use crate::scripted::fake::{Fake, Reply, applied, route};
 use futures::future::join_all;
 use std::net::TcpListener;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::sync::Notify;
 use understudy_client::proto::LogPosition;
 use understudy_client::proto::failure::{Failure, Reason};
 use understudy_client::retry::Backoff;
@@ -21,6 +23,19 @@ fn quick() -> Settings {
         deadline: Duration::from_secs(20),
         watch_routes: false,
         ..Settings::default()
+    }
+}
+
+/// A backoff that outlasts a test, unless a change of the route ends it.
+fn long_backoff() -> Settings {
+    let minute = Duration::from_secs(60);
+    Settings {
+        deadline: Duration::from_secs(600),
+        backoff: Backoff {
+            first: minute,
+            max: minute,
+        },
+        ..quick()
     }
 }
 
@@ -225,19 +240,43 @@ async fn a_change_of_the_route_ends_the_wait_of_a_request() {
         Reply::Fail(Failure::no(Reason::NoLease, "none at the moment"))
     });
     new.on_execute(|_| Reply::Response(applied(1)));
-    let minute = Duration::from_secs(60);
     let settings = Settings {
         watch_routes: true,
-        deadline: Duration::from_secs(600),
-        backoff: Backoff {
-            first: minute,
-            max: minute,
-        },
-        ..quick()
+        ..long_backoff()
     };
     let shop = connect(&old, settings).await.namespace("shop");
     let written = tokio::time::timeout(Duration::from_secs(20), shop.put("a", "1").send()).await;
     written
+        .expect("long before the wait is over")
+        .expect("written");
+    assert_eq!(sequences(&new), [1]);
+}
+
+#[tokio::test]
+async fn a_request_does_not_wait_if_the_route_has_changed_since_its_attempt() {
+    let (old, new) = (Fake::start().await, Fake::start().await);
+    old.route(route(1, &[1], &[&old], &[]));
+    let received = Arc::new(Notify::new());
+    let notify = received.clone();
+    old.on_execute(move |_| {
+        notify.notify_one();
+        Reply::Fail(Failure::no(Reason::Overloaded, "busy"))
+    });
+    new.on_execute(|_| Reply::Response(applied(1)));
+    let shop = connect(&old, long_backoff()).await.namespace("shop");
+    let mut put = pin!(shop.put("a", "1").send());
+    tokio::select! {
+        biased;
+        () = received.notified() => {}
+        result = &mut put => panic!("the put ended before a server had it: {result:?}"),
+    }
+
+    // The put is not polled, so the new route arrives before the put reads its refusal.
+    old.route(route(2, &[2], &[&old, &new], &[]));
+    shop.look_up_route().await.expect("the new route");
+
+    tokio::time::timeout(Duration::from_secs(20), put)
+        .await
         .expect("long before the wait is over")
         .expect("written");
     assert_eq!(sequences(&new), [1]);
