@@ -1,4 +1,4 @@
-//! Goes through the shards that can have a prefix, and begins again if the namespace grows meanwhile.
+//! Goes through the shards that can have a prefix, and begins again if their number changes meanwhile.
 
 use crate::error::Error;
 use crate::namespace::Namespace;
@@ -41,7 +41,8 @@ impl PrefixShards {
         Ok(self.pending.pop())
     }
 
-    /// Returns whether a deletion has failed because the namespace has grown. The next shard is then the first again.
+    /// Returns whether a deletion has failed because the namespace has grown, or was recreated with another number of shards.
+    /// The next shard is then the first again.
     pub async fn has_grown(&self, error: &Error) -> bool {
         if error
             .failure()
@@ -51,6 +52,6 @@ impl PrefixShards {
         }
         let cache = self.namespace.cache();
         let _ = cache.refresh(self.namespace.shared().deadline(None)).await;
-        (cache.current()).is_some_and(|route| route.shard_count() > self.shard_count)
+        (cache.current()).is_some_and(|route| route.shard_count() != self.shard_count)
     }
 }

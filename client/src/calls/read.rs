@@ -13,7 +13,7 @@ use crate::expiry::{Expiry, ObjectWithExpiry};
 use crate::namespace::Namespace;
 use crate::object::{Found, Object, pair, wire_pair};
 use crate::retry::{Attempts, RetryPolicy};
-use crate::route::CopyOrder;
+use crate::route::{CopyOrder, Route};
 use crate::routing::shard_request::{Destination, ShardRequest};
 use crate::transport::stream_item::{ItemWriter, StreamItem};
 use bytes::Bytes;
@@ -178,31 +178,35 @@ impl Read {
         };
         let attempts = Attempts::new(None, false);
         let mut policy = RetryPolicy::new(attempts, order, shared.settings.backoff, false);
-        let destination = Destination {
+        let mut destination = Destination {
             cache: namespace.cache(),
             index,
             deadline,
-        };
-        let required = match (self.level, self.token) {
-            (ReadLevel::Session, Some(token)) => vec![token],
-            (ReadLevel::Session, None) => namespace.tokens().positions(index),
-            _ => Vec::new(),
         };
         let uses_own_tokens = self.level == ReadLevel::Session && self.token.is_none();
         let mut request = ReadRequest {
             read: self,
             bytes,
-            required,
+            required: self.required_positions(index),
             at_primary,
         };
         let wire = destination.send(&mut request, &mut policy).await?;
         let (tokens, token) = (namespace.tokens(), pair(wire.token));
         if uses_own_tokens {
-            tokens.settle(index, &request.required, token);
+            tokens.settle(destination.index, &request.required, token);
         } else {
-            tokens.raise(index, token);
+            tokens.raise(destination.index, token);
         }
         Ok(wire)
+    }
+
+    /// Returns the log positions that a replica of this shard must have reached, oldest first.
+    fn required_positions(&self, index: u32) -> Vec<LogPosition> {
+        match (self.level, self.token) {
+            (ReadLevel::Session, Some(token)) => vec![token],
+            (ReadLevel::Session, None) => self.namespace.tokens().positions(index),
+            _ => Vec::new(),
+        }
     }
 }
 
@@ -331,6 +335,12 @@ impl ShardRequest for ReadRequest<'_> {
         }
         item.bytes(10, read.namespace.shared().settings.site.as_bytes());
         item.into_read()
+    }
+
+    fn choose_shard(&mut self, route: &Route) -> Option<u32> {
+        let index = route.coordinator_of(self.read.keys.iter()).ok()?.index;
+        self.required = self.read.required_positions(index);
+        Some(index)
     }
 
     fn bytes(&self) -> usize {

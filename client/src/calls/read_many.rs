@@ -20,6 +20,7 @@ use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::time::Instant;
+use understudy_proto::failure::Reason;
 
 /// A builder for a read of keys in any shards.
 #[derive(Clone, Debug)]
@@ -71,6 +72,21 @@ impl ReadMany {
         let deadline = self.namespace.shared().deadline(self.deadline);
         check::name("namespace", self.namespace.name()).map_err(Error::Invalid)?;
         check::keys(&self.keys).map_err(Error::Invalid)?;
+        match self.read_by_route(deadline).await {
+            // The groups came from the route of a namespace with another number of shards.
+            Err(Error::Invalid(failure)) if failure.reason == Reason::CrossShard => {
+                let _ = Box::pin(self.namespace.cache().refresh(deadline)).await;
+                Box::pin(self.read_by_route(deadline)).await
+            }
+            result => result,
+        }
+    }
+
+    /// Groups the keys by the shards of the cached route, and reads the groups.
+    async fn read_by_route(
+        &self,
+        deadline: Instant,
+    ) -> Result<Vec<Option<ObjectWithExpiry>>, Error> {
         let route = self.namespace.cache().get(deadline).await?;
         let mut offsets_by_shard: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
         for (offset, key) in self.keys.iter().enumerate() {

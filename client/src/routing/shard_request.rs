@@ -3,6 +3,9 @@
 //! [`RetryPolicy`] makes the decisions, and this module does the sending and waiting. A request keeps its id across all
 //! attempts, and ends at its deadline.
 //!
+//! The index in a request is only a check: a server refuses it unless the keys are in that shard. So a request whose index
+//! came from the route of a deleted namespace can be sent again with another index, under the same id.
+//!
 //! If the nodes' advertised addresses are unreachable, attempts go through a *tunnel*: one of the caller's endpoints,
 //! behind which a node may forward the request.
 
@@ -33,6 +36,9 @@ pub(crate) trait ShardRequest {
     /// Encodes the same message as [`ShardRequest::message`], without building it.
     fn encode(&self, shard_index: u32, forward: bool, left: Duration) -> StreamItem;
 
+    /// Chooses the request's shard by another route. Returns `None` if the caller named a shard that does not fit the route.
+    fn choose_shard(&mut self, route: &Route) -> Option<u32>;
+
     /// Returns the size of the request's keys and values.
     fn bytes(&self) -> usize;
 
@@ -60,7 +66,29 @@ pub(crate) struct Destination<'a> {
 }
 
 impl Destination<'_> {
+    /// Changes `index` if the namespace was recreated with another number of shards.
     pub async fn send<R: ShardRequest>(
+        &mut self,
+        request: &mut R,
+        policy: &mut RetryPolicy,
+    ) -> Result<R::Response, Error> {
+        loop {
+            let error = match self.send_to_shard(request, policy).await {
+                Err(error) if is_wrong_shard(&error) => error,
+                result => return result,
+            };
+            // After a failed refresh, the cached route decides.
+            let _ = Box::pin(self.cache.refresh(self.deadline)).await;
+            match (self.cache.current()).and_then(|route| request.choose_shard(&route)) {
+                Some(index) if index != self.index && !self.time_left().is_zero() => {
+                    self.index = index;
+                }
+                _ => return Err(error),
+            }
+        }
+    }
+
+    async fn send_to_shard<R: ShardRequest>(
         &self,
         request: &mut R,
         policy: &mut RetryPolicy,
@@ -285,7 +313,13 @@ impl Destination<'_> {
     fn shard<'r>(&self, route: &'r Route) -> Result<&'r ShardRoute, Error> {
         route.shards.get(self.index as usize).ok_or_else(|| {
             let message = "the namespace was recreated with fewer shards; try again";
-            Error::Refused(Failure::no(Reason::NotAllowed, message))
+            Error::Refused(Failure::no(Reason::NotAllowed, message).with("field", "shard"))
         })
     }
+}
+
+/// Whether a server or the route has rejected the request's shard index.
+fn is_wrong_shard(error: &Error) -> bool {
+    let field = error.failure().and_then(|it| it.metadata.get("field"));
+    field.is_some_and(|field| field == "shard")
 }

@@ -4,6 +4,7 @@ use super::Write;
 use crate::error::{AttemptError, Error};
 use crate::object::{DetailedWritten, wire_pair, wire_request_id};
 use crate::retry::RetryPolicy;
+use crate::route::Route;
 use crate::routing::shard_request::ShardRequest;
 use crate::session::Session;
 use crate::transport::server::TraceContext;
@@ -163,6 +164,10 @@ impl ShardRequest for WriteRequest<'_> {
             item.message(14, &call);
         }
         item.into_write()
+    }
+
+    fn choose_shard(&mut self, route: &Route) -> Option<u32> {
+        self.write.shard_index(route).ok()
     }
 
     fn bytes(&self) -> usize {

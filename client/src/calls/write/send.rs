@@ -90,7 +90,7 @@ impl Write {
         let replaceable = self.request_id.is_none() && namespace.session().replaceable();
         let backoff = shared.settings.backoff;
         let mut policy = RetryPolicy::new(attempts, CopyOrder::Primary, backoff, replaceable);
-        let destination = Destination {
+        let mut destination = Destination {
             cache: namespace.cache(),
             index,
             deadline,
@@ -104,7 +104,7 @@ impl Write {
         request.open.close(&answer);
         if let Ok(DetailedWritten { written, .. }) = &answer {
             // The other shards of a transaction need no token, because their primaries serve the session reads.
-            namespace.tokens().raise(index, written.pair);
+            namespace.tokens().raise(destination.index, written.pair);
         }
         answer
     }
@@ -121,7 +121,7 @@ impl Write {
     }
 
     /// Returns the shard that receives the write. Only the servers decide whether its keys may be in several shards.
-    fn shard_index(&self, route: &Route) -> Result<u32, Failure> {
+    pub(super) fn shard_index(&self, route: &Route) -> Result<u32, Failure> {
         let keys = self.ops.iter().filter_map(check::op_key);
         let mut keys = keys
             .chain(self.preconditions.iter().map(|condition| &condition.key))

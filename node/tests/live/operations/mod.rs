@@ -6,6 +6,7 @@ mod growth;
 mod import;
 mod memory;
 mod prefixes;
+mod recreation;
 mod transactions;
 
 use crate::polling::{Polling, pause};

@@ -42,6 +42,9 @@ pub(super) fn adapt_write(
     namespace: &Namespace,
     request: &mut v1::ExecuteRequest,
 ) -> Result<(), Failure> {
+    if let Some(call) = &request.call {
+        check_has_layout(namespace, call)?;
+    }
     if !has_other_layouts(namespace) {
         return Ok(());
     }
@@ -56,6 +59,22 @@ pub(super) fn adapt_write(
     request.shard = shard;
     request.refuse_forwarding &= !is_earlier;
     Ok(())
+}
+
+/// Fails if the caller knows only a deleted namespace of this name. Its indexes would name the wrong shards.
+fn check_has_layout(namespace: &Namespace, call: &v1::Call) -> Result<(), Failure> {
+    let (name, shards, assumed) = (&namespace.name, namespace.shards, call.shard_count);
+    let has_layout = [0, shards].contains(&assumed)
+        || namespace.earlier.iter().any(|it| it.shards == assumed)
+        || namespace.growth.is_some_and(|it| it.shards == assumed);
+    if has_layout {
+        return Ok(());
+    }
+    let why = format!(
+        "the namespace '{name}' has {shards} shards, not {assumed}; delete the prefix again in all of them"
+    );
+    let failure = Failure::no(Reason::NotAllowed, why).with("shards", shards.to_string());
+    Err(failure.for_this_attempt(!call.first_attempt))
 }
 
 /// A caller that deletes a prefix in each shard that it knows would leave the keys of the other shards, without an error.

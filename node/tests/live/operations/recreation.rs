@@ -1,0 +1,112 @@
+//! Tests clients whose route belongs to a deleted namespace, after another namespace with more or fewer shards has got its name.
+
+use super::*;
+use crate::cluster;
+use understudy_client::{Client, Namespace, Settings};
+
+const KEYS: u64 = 16;
+
+fn create(cluster: &LocalCluster, name: &str, shards: u32) {
+    let create = format!("namespace create {name} --copies 1 --shards {shards}");
+    run(cluster, &create, 0);
+    run(cluster, "cluster wait --timeout 90", 0);
+}
+
+/// Returns a client that keeps the current route until a request makes it look again.
+async fn with_route(cluster: &LocalCluster, name: &str) -> Namespace {
+    let settings = Settings {
+        watch_routes: false,
+        deadline: Duration::from_secs(30),
+        ..Settings::default()
+    };
+    let client = Client::connect_with(cluster.endpoints(), settings).await;
+    let namespace = client.unwrap().namespace(name);
+    namespace.route().await.unwrap();
+    namespace
+}
+
+async fn add_to_all(namespace: &Namespace, prefix: &str) {
+    for n in 0..KEYS {
+        let key = format!("{prefix}{{{n}}}");
+        assert!(namespace.add(key, "", 1).await.unwrap().applied());
+    }
+}
+
+/// Replaces a namespace of `before` shards by one of `after` shards. Returns a client for each key with the old route, and one
+/// with the new route. The new namespace has the keys `k/{0}`, `k/{1}` and so on.
+async fn recreate(
+    cluster: &LocalCluster,
+    name: &str,
+    (before, after): (u32, u32),
+) -> (Vec<Namespace>, Namespace) {
+    create(cluster, name, before);
+    let mut outdated = Vec::new();
+    for _ in 0..KEYS {
+        outdated.push(with_route(cluster, name).await);
+    }
+    run(cluster, &format!("namespace delete {name}"), 0);
+    create(cluster, name, after);
+    let current = with_route(cluster, name).await;
+    add_to_all(&current, "k/").await;
+    (outdated, current)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn reads_and_writes_find_their_shard_in_a_recreated_namespace() {
+    let (cluster, _dir) = cluster::cluster(1, 1, &[]).await;
+    for (name, shards) in [("more", (1, 4)), ("fewer", (4, 3))] {
+        let (outdated, current) = recreate(&cluster, name, shards).await;
+        let (readers, writers) = outdated.split_at(outdated.len() / 2);
+        for (n, reader) in readers.iter().enumerate() {
+            let object = reader.get(format!("k/{{{n}}}")).await.unwrap();
+            assert!(object.is_some(), "{name}: key {n}");
+        }
+        for (n, writer) in writers.iter().enumerate() {
+            let key = format!("k/{{{n}}}");
+            writer.add(key.clone(), "", 1).await.unwrap();
+            let is_two = current.transaction().read(key.clone());
+            let is_two = is_two.if_at_least(key.clone(), 2).if_at_most(key, 2);
+            assert!(is_two.await.unwrap().applied(), "{name}: key {n}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_prefix_deletion_misses_no_key_of_a_recreated_namespace() {
+    let (cluster, _dir) = cluster::cluster(1, 1, &[]).await;
+    for (name, shards) in [("more", (1, 4)), ("fewer", (4, 3))] {
+        let (mut outdated, current) = recreate(&cluster, name, shards).await;
+        let mut next = || outdated.pop().unwrap();
+        assert_eq!(next().delete_prefix("k/").await.unwrap(), KEYS, "{name}");
+
+        add_to_all(&current, "k/").await;
+        for n in 0..KEYS / 2 {
+            let deleted = next().delete_prefix(format!("k/{{{n}}}")).await;
+            assert_eq!(deleted.unwrap(), 1, "{name}: tag {n}");
+        }
+
+        let mut batches = next().delete_prefix_in_batches("k/");
+        while batches.next_batch().await.unwrap().is_some() {}
+        assert_eq!(current.count().await.unwrap(), 0, "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn reads_of_several_shards_miss_no_key_of_a_recreated_namespace() {
+    let (cluster, _dir) = cluster::cluster(1, 1, &[]).await;
+    for (name, shards) in [("more", (1, 4)), ("fewer", (4, 3))] {
+        let (outdated, _) = recreate(&cluster, name, shards).await;
+        assert_eq!(outdated[0].count().await.unwrap(), KEYS, "{name}");
+        let (mut scan, mut scanned) = (outdated[1].scan(), 0);
+        while let Some(page) = scan.next_page().await.unwrap() {
+            scanned += page.objects.len() as u64;
+        }
+        assert_eq!(scanned, KEYS, "{name}");
+        let keys = (0..KEYS).map(|n| format!("k/{{{n}}}"));
+        let objects = outdated[2].read_many(keys).await.unwrap();
+        assert_eq!(objects.iter().flatten().count() as u64, KEYS, "{name}");
+    }
+}
