@@ -82,7 +82,8 @@ impl CommandError {
             Class::NotFound => CommandError::new(
                 Exit::NotFound,
                 what.to_string(),
-                why,
+                // The advice names the command that creates a namespace.
+                why.replace("; create it first", ""),
                 not_found_advice(error),
             ),
             Class::Refused => CommandError::new(

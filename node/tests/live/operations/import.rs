@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::cluster;
+use crate::running::Running;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -140,6 +141,61 @@ async fn a_killed_import_of_a_pipe_has_printed_its_id() {
     let repeat = as_advised(&notes.next().unwrap().unwrap());
     feed(&cluster, &repeat, &credits("a/", 60), 0);
     assert_credited_once(&cluster, "a/", 60);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn an_import_stops_when_its_namespace_is_deleted() {
+    let (cluster, _dir) = start(1, "--shards 2").await;
+    let args = ["import", "-o", "json", "--parallel", "1"];
+    let mut import = crate::run_cli::command(&cluster.endpoints().join(","), &args);
+    let import = import.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = import.stderr(Stdio::piped()).spawn().unwrap();
+    let mut pipe = child.stdin.take().unwrap();
+    pipe.write_all(credits("a/", 5).as_bytes()).unwrap();
+    until_success(&cluster, "get a/4").await;
+    run(&cluster, "namespace delete default", 0);
+    // The node may learn of the deletion later than the command.
+    let node = cluster.member("node-1").unwrap().endpoint();
+    let polling = Polling::every_ms(100, TIMEOUT);
+    while ask(&node, &["get", "a/4"], b"").status != 3 {
+        pause!(polling, "the node to drop the namespace");
+    }
+    pipe.write_all(credits("b/", 50).as_bytes()).unwrap();
+    drop(pipe);
+
+    let ended = child.wait_with_output().unwrap();
+    let messages = String::from_utf8(ended.stderr).unwrap();
+    assert_eq!(ended.status.code(), Some(3), "{messages}");
+    let last = messages.lines().last().unwrap();
+    assert!(last.contains("its namespace was deleted"), "{messages}");
+    let summary: Value = serde_json::from_slice(&ended.stdout).unwrap();
+    assert_eq!(summary["failed"], 1);
+    assert_eq!(summary["go_on_at_line"], Value::Null);
+
+    let refused = ask(&node, &["import"], b"").stderr;
+    assert_eq!(refused.matches("create it").count(), 1, "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_new_import_does_not_wait_for_the_managers_until_its_deadline() {
+    let (mut cluster, _dir) = cluster::cluster(1, 2, &[]).await;
+    // Without managers, a primary needs a secondary to renew its lease.
+    run(
+        &cluster,
+        "namespace create default --copies 2 --shards 1",
+        0,
+    );
+    run(&cluster, "cluster wait --nodes 2 --timeout 90", 0);
+    cluster.kill("manager-1").await.unwrap();
+    let args = ["import", "--deadline-ms", "600000"];
+    let mut import = crate::run_cli::command(&cluster.endpoints().join(","), &args);
+    let mut child = import.stdin(Stdio::piped()).spawn().unwrap();
+    let mut pipe = child.stdin.take().unwrap();
+    let _running = Running(child);
+    pipe.write_all(credit("a", 1).as_bytes()).unwrap();
+    until_success(&cluster, "get a").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -30,8 +30,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 /// The maximum number of entries from the oldest unfinished one to the newest one that is sent.
 pub const WINDOW_MAX: usize = 32_768;
-/// The timeout for fetching the cluster's time.
-const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an import waits for the managers, which its writes do not need.
+const MANAGERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The position of a UUID's version.
 const VERSION_SHIFT: u32 = 76;
 
@@ -54,10 +54,15 @@ impl Identity {
     /// Uses the given id, or makes one. Assumes the default retention if the caller cannot read the namespace's policy.
     pub async fn new(client: &Client, namespace: &str, given: Option<RequestId>) -> Identity {
         let cluster = client.cluster().stale();
+        // A repetition waits until its deadline, because the retention decides whether the lines may run again.
+        let cluster = match given {
+            Some(_) => cluster,
+            None => cluster.retry_for(MANAGERS_TIMEOUT),
+        };
         let (status, found, (session, _)) = tokio::join!(
             cluster.status(),
             cluster.find_namespace(namespace),
-            client.new_session_dated(CLOCK_TIMEOUT)
+            client.new_session_dated(MANAGERS_TIMEOUT)
         );
         let policy = found.ok().flatten().and_then(|it| it.policy);
         let (age_ms, entries) = policy.map_or((DEDUP_AGE_MS, DEDUP_ENTRIES_PER_CLIENT), |it| {

@@ -2,7 +2,8 @@
 //! the same key in file order.
 //!
 //! An invalid entry is reported with its line number, and the rest still loads. If the cluster becomes unreachable or
-//! an outcome is unknown, no further entries are sent, and the import can be repeated under its identity.
+//! an outcome is unknown, no further entries are sent, and the import can be repeated under its identity. The deletion
+//! of the namespace also stops the import.
 //!
 //! An entry passes `entries` (parsing), `lookahead`, `lanes` and `sender`, and its result goes to `tally`.
 

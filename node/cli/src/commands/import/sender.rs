@@ -37,6 +37,8 @@ pub enum Stop {
     Interrupted,
     /// Nothing more runs under the import's id.
     Expired,
+    /// The namespace no longer exists.
+    Deleted,
 }
 
 impl Sender {
@@ -182,6 +184,13 @@ fn line_error(what: &str, error: Error) -> LineError {
         }
         (Error::RefusedAfterUnknown { .. }, Some(Reason::PermissionDenied)) => {
             "fix the cause, and repeat the import with the same --request-id"
+        }
+        (
+            Error::NotFound(_) | Error::RefusedAfterUnknown { .. },
+            Some(Reason::NamespaceUnknown),
+        ) => {
+            failed.stop = Some(Stop::Deleted);
+            ""
         }
         _ if failed.error.is_transient() => {
             failed.stop = Some(Stop::Interrupted);

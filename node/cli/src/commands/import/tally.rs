@@ -146,6 +146,9 @@ impl Tally {
             Some((Stop::Expired, _)) => {
                 note!("error: the import stopped, because its id has expired")
             }
+            Some((Stop::Deleted, _)) => note!(
+                "error: the import stopped, because its namespace was deleted together with the loaded lines"
+            ),
             // In a repeated import, a line that fails now may have run earlier.
             None if identity.is_new && self.failed > 0 && self.last_cumulative > 0 => note!(
                 "note: import the corrected lines by themselves; a new import of the whole input would run each `add` and `append` again"
