@@ -3,6 +3,8 @@
 //! Each batch is atomic, the whole deletion is not. In each shard, a last request deletes the prefix as a whole, with the keys that were
 //! created behind the scan's position. If these are too many for one request, the shard is scanned again. After
 //! [`SCANS_MAX`] scans they stay, so that the deletion ends even if other clients write faster.
+//!
+//! After a growth, the keys of one page can be in several shards. The deletion then begins again with the new shards.
 
 use super::prefix_shards::PrefixShards;
 use super::scan::Scan;
@@ -76,6 +78,18 @@ impl DeleteBatches {
     /// continues with the same batch.
     pub async fn next_batch(&mut self) -> Result<Option<u64>, Error> {
         loop {
+            match self.delete_batch().await {
+                Err(error) if self.shards.has_grown(&error).await => {
+                    self.scan = None;
+                    self.batches.clear();
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn delete_batch(&mut self) -> Result<Option<u64>, Error> {
+        loop {
             let Some(keys) = self.batches.last_mut() else {
                 match self.scan_page().await? {
                     Some(0) => continue,
@@ -129,6 +143,10 @@ impl DeleteBatches {
                 Ok(_) => break,
                 Err(error) if self.shards.has_grown(&error).await => return Ok(Some(0)),
                 Err(Error::Invalid(failure)) if failure.reason == Reason::TooLarge => break,
+                // The node has other shards than the route, which could not be refreshed.
+                Err(Error::Refused(failure)) if failure.metadata.contains_key("shards") => {
+                    return Err(Error::Refused(failure));
+                }
                 // The first releases cannot delete a prefix, and a reader may run a deletion that finds nothing.
                 Err(Error::Invalid(_) | Error::Refused(_)) => return Ok(Some(0)),
                 Err(error) => return Err(error),

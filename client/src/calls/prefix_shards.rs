@@ -1,8 +1,9 @@
-//! Goes through the shards that can have a prefix, and begins again if their number changes meanwhile.
+//! Goes through the shards that can have a prefix, and begins again if the namespace grows or is recreated meanwhile.
 
 use crate::error::Error;
 use crate::namespace::Namespace;
 use bytes::Bytes;
+use understudy_proto::NamespaceId;
 use understudy_proto::failure::Reason;
 
 /// The shards in which a prefix remains to be deleted; see [`Namespace::prefix_shards`].
@@ -10,8 +11,8 @@ use understudy_proto::failure::Reason;
 pub struct PrefixShards {
     namespace: Namespace,
     prefix: Bytes,
-    /// The namespace's number of shards when `pending` was filled.
-    shard_count: u32,
+    /// The namespace's id when `pending` was filled. A growth and a recreation both change the id.
+    id: Option<NamespaceId>,
     /// In reverse order.
     pending: Vec<u32>,
 }
@@ -23,7 +24,7 @@ impl Namespace {
         PrefixShards {
             namespace: self.clone(),
             prefix: prefix.into(),
-            shard_count: 0,
+            id: None,
             pending: Vec::new(),
         }
     }
@@ -32,26 +33,27 @@ impl Namespace {
 impl PrefixShards {
     /// Returns the next shard's index, or `None` after the last one.
     pub async fn next(&mut self) -> Result<Option<u32>, Error> {
-        let shard_count = self.namespace.route().await?.shard_count();
-        if shard_count != self.shard_count {
+        let id = Some(self.namespace.route().await?.namespace);
+        if id != self.id {
             self.pending = self.namespace.shards_of_prefix(&self.prefix).await?;
             self.pending.reverse();
-            self.shard_count = shard_count;
+            self.id = id;
         }
         Ok(self.pending.pop())
     }
 
-    /// Returns whether a deletion has failed because the namespace has grown, or was recreated with another number of shards.
-    /// The next shard is then the first again.
+    /// Returns whether a deletion has failed because the namespace has grown, or was recreated. The next shard is then the
+    /// first again.
     pub async fn has_grown(&self, error: &Error) -> bool {
-        if error
-            .failure()
-            .is_none_or(|it| it.reason != Reason::NotAllowed)
-        {
+        let reason = error.failure().map(|it| it.reason);
+        if !matches!(
+            reason,
+            Some(Reason::NotAllowed | Reason::CrossShard | Reason::FieldInvalid)
+        ) {
             return false;
         }
         let cache = self.namespace.cache();
         let _ = cache.refresh(self.namespace.shared().deadline(None)).await;
-        (cache.current()).is_some_and(|route| route.shard_count() != self.shard_count)
+        (cache.current()).is_some_and(|route| Some(route.namespace) != self.id)
     }
 }

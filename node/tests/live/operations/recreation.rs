@@ -1,4 +1,4 @@
-//! Tests clients whose route belongs to a deleted namespace, after another namespace with more or fewer shards has got its name.
+//! Tests clients whose route is outdated, because another namespace has got the name of theirs, or because theirs has grown.
 
 use super::*;
 use crate::cluster;
@@ -91,6 +91,51 @@ async fn a_prefix_deletion_misses_no_key_of_a_recreated_namespace() {
         while batches.next_batch().await.unwrap().is_some() {}
         assert_eq!(current.count().await.unwrap(), 0, "{name}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_tagged_prefix_of_a_recreated_namespace_is_deleted_in_batches() {
+    let (cluster, _dir) = cluster::cluster(1, 1, &[]).await;
+    for (name, shards) in [("more", (1, 4)), ("fewer", (4, 3))] {
+        let (outdated, _) = recreate(&cluster, name, shards).await;
+        for (n, client) in outdated.iter().enumerate() {
+            let batches = client.delete_prefix_in_batches(format!("k/{{{n}}}"));
+            assert_eq!(batches.all().await.unwrap(), 1, "{name}: tag {n}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_prefix_deletion_begins_again_in_a_namespace_with_as_many_shards() {
+    let (cluster, _dir) = cluster::cluster(1, 1, &[]).await;
+    create(&cluster, "same", 2);
+    let namespace = with_route(&cluster, "same").await;
+    let mut shards = namespace.prefix_shards("k/");
+    assert_eq!(shards.next().await.unwrap(), Some(0));
+    run(&cluster, "namespace delete same", 0);
+    create(&cluster, "same", 2);
+    namespace.look_up_route().await.unwrap();
+    assert_eq!(shards.next().await.unwrap(), Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_deletion_in_batches_continues_after_a_growth() {
+    let (cluster, _dir) = cluster::cluster(1, 1, &[]).await;
+    create(&cluster, "grown", 1);
+    let lines = (0..2_500).map(|n| format!("k/{n},1\n"));
+    let table = "key,value\n".to_string() + &lines.collect::<String>();
+    feed(&cluster, "import -n grown", &table, 0);
+    let namespace = with_route(&cluster, "grown").await;
+    let mut batches = namespace.delete_prefix_in_batches("k/");
+    let first = batches.next_batch().await.unwrap().unwrap();
+    assert!(first < 2_000, "the first batch deleted {first} objects");
+    let grow = "namespace alter grown --shards 4 --separate-keys";
+    run(&cluster, grow, 0);
+    assert_eq!(first + batches.all().await.unwrap(), 2_500);
+    assert_eq!(namespace.count().await.unwrap(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
