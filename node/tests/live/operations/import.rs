@@ -5,7 +5,7 @@ use crate::cluster;
 use crate::running::Running;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Write, read_to_string};
 use std::process::Stdio;
 use tempfile::TempDir;
 
@@ -13,10 +13,14 @@ const IMPORT: &str = "import -o json";
 
 async fn start(nodes: u16, flags: &str) -> (LocalCluster, TempDir) {
     let (cluster, dir) = cluster::cluster(1, nodes, &[]).await;
-    let create = format!("namespace create default --copies 1 {flags}");
-    run(&cluster, &create, 0);
-    run(&cluster, "cluster wait --timeout 90", 0);
+    create(&cluster, flags);
     (cluster, dir)
+}
+
+fn create(cluster: &LocalCluster, flags: &str) {
+    let create = format!("namespace create default --copies 1 {flags}");
+    run(cluster, &create, 0);
+    run(cluster, "cluster wait --timeout 90", 0);
 }
 
 fn credit(key: &str, delta: i64) -> String {
@@ -143,38 +147,94 @@ async fn a_killed_import_of_a_pipe_has_printed_its_id() {
     assert_credited_once(&cluster, "a/", 60);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "starts real processes; run by the gate's live part"]
-async fn an_import_stops_when_its_namespace_is_deleted() {
-    let (cluster, _dir) = start(1, "--shards 2").await;
-    let args = ["import", "-o", "json", "--parallel", "1"];
+/// Starts an import of a pipe, and returns when it has loaded the keys `a/0` to `a/4`.
+async fn begin_import(cluster: &LocalCluster, command: &str) -> Running {
+    let args: Vec<&str> = command.split(' ').chain(["--parallel", "1"]).collect();
     let mut import = crate::run_cli::command(&cluster.endpoints().join(","), &args);
     let import = import.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = import.stderr(Stdio::piped()).spawn().unwrap();
-    let mut pipe = child.stdin.take().unwrap();
+    let mut child = Running(import.stderr(Stdio::piped()).spawn().unwrap());
+    let pipe = child.0.stdin.as_mut().unwrap();
     pipe.write_all(credits("a/", 5).as_bytes()).unwrap();
-    until_success(&cluster, "get a/4").await;
-    run(&cluster, "namespace delete default", 0);
+    until_success(cluster, "get a/4").await;
+    child
+}
+
+/// Sends the rest of the input, and checks the exit status. Returns the summary and the messages.
+fn end_import(mut child: Running, rest: &str, status: i32) -> (Value, String) {
+    let mut pipe = child.0.stdin.take().unwrap();
+    pipe.write_all(rest.as_bytes()).unwrap();
+    drop(pipe);
+    let messages = read_to_string(child.0.stderr.take().unwrap()).unwrap();
+    let output = read_to_string(child.0.stdout.take().unwrap()).unwrap();
+    assert_eq!(child.0.wait().unwrap().code(), Some(status), "{messages}");
+    (serde_json::from_str(&output).unwrap(), messages)
+}
+
+fn assert_reports_deletion(child: Running, rest: &str) -> Value {
+    let (summary, messages) = end_import(child, rest, 3);
+    let last = messages.lines().last().unwrap();
+    assert!(last.contains("its namespace was deleted"), "{messages}");
+    assert_eq!(summary["go_on_at_line"], Value::Null);
+    summary
+}
+
+async fn delete_namespace(cluster: &LocalCluster) {
+    run(cluster, "namespace delete default", 0);
     // The node may learn of the deletion later than the command.
     let node = cluster.member("node-1").unwrap().endpoint();
     let polling = Polling::every_ms(100, TIMEOUT);
     while ask(&node, &["get", "a/4"], b"").status != 3 {
         pause!(polling, "the node to drop the namespace");
     }
-    pipe.write_all(credits("b/", 50).as_bytes()).unwrap();
-    drop(pipe);
+}
 
-    let ended = child.wait_with_output().unwrap();
-    let messages = String::from_utf8(ended.stderr).unwrap();
-    assert_eq!(ended.status.code(), Some(3), "{messages}");
-    let last = messages.lines().last().unwrap();
-    assert!(last.contains("its namespace was deleted"), "{messages}");
-    let summary: Value = serde_json::from_slice(&ended.stdout).unwrap();
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn an_import_stops_when_its_namespace_is_deleted() {
+    let (cluster, _dir) = start(1, "--shards 2").await;
+    let child = begin_import(&cluster, IMPORT).await;
+    delete_namespace(&cluster).await;
+    let summary = assert_reports_deletion(child, &credits("b/", 50));
     assert_eq!(summary["failed"], 1);
-    assert_eq!(summary["go_on_at_line"], Value::Null);
 
+    let node = cluster.member("node-1").unwrap().endpoint();
     let refused = ask(&node, &["import"], b"").stderr;
     assert_eq!(refused.matches("create it").count(), 1, "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn the_deletion_of_the_namespace_outweighs_an_unknown_outcome() {
+    let (cluster, _dir) = start(1, "--shards 2").await;
+    let child = begin_import(&cluster, &with_session(&cluster)).await;
+    delete_namespace(&cluster).await;
+    assert_reports_deletion(child, &credits("b/", 50));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn an_import_fails_if_its_namespace_is_recreated() {
+    let (cluster, _dir) = start(1, "--shards 2").await;
+    // Without further lines, only the check at the end can notice.
+    for (shards, further_lines) in [(2, 50), (3, 50), (3, 0)] {
+        let child = begin_import(&cluster, IMPORT).await;
+        delete_namespace(&cluster).await;
+        create(&cluster, &format!("--shards {shards}"));
+        assert_reports_deletion(child, &credits("b/", further_lines));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn an_import_continues_when_its_namespace_grows() {
+    let (cluster, _dir) = start(1, "--shards 1").await;
+    let child = begin_import(&cluster, IMPORT).await;
+    for shards in [2, 4] {
+        let grow = format!("namespace alter default --shards {shards} --separate-keys");
+        run(&cluster, &grow, 0);
+    }
+    end_import(child, &credits("b/", 50), 0);
+    assert_credited_once(&cluster, "", 55);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -189,13 +249,9 @@ async fn a_new_import_does_not_wait_for_the_managers_until_its_deadline() {
     );
     run(&cluster, "cluster wait --nodes 2 --timeout 90", 0);
     cluster.kill("manager-1").await.unwrap();
-    let args = ["import", "--deadline-ms", "600000"];
-    let mut import = crate::run_cli::command(&cluster.endpoints().join(","), &args);
-    let mut child = import.stdin(Stdio::piped()).spawn().unwrap();
-    let mut pipe = child.stdin.take().unwrap();
-    let _running = Running(child);
-    pipe.write_all(credit("a", 1).as_bytes()).unwrap();
-    until_success(&cluster, "get a").await;
+    let child = begin_import(&cluster, "import -o json --deadline-ms 600000").await;
+    let (_, messages) = end_import(child, "", 0);
+    assert!(messages.contains("assumes the default"), "{messages}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

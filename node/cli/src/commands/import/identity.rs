@@ -17,12 +17,12 @@
 //!
 //! A cluster below feature level 11 has no idempotency keys. There, every import uses a session's id, without claims.
 
+use super::MANAGERS_TIMEOUT;
 use super::lanes::Job;
 use crate::commands::exit::{CommandError, Exit};
 use prost::Message;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
-use understudy_client::{Client, ClientId, Namespace, RequestId, Sequence, Write, v1};
+use understudy_client::{Client, ClientId, Error, Namespace, RequestId, Sequence, Write, v1};
 use understudy_proto::limits::{DEDUP_AGE_MS, DEDUP_ENTRIES_PER_CLIENT};
 use understudy_protocol::features::Feature;
 use understudy_runtime::clock;
@@ -30,8 +30,6 @@ use xxhash_rust::xxh3::Xxh3;
 
 /// The maximum number of entries from the oldest unfinished one to the newest one that is sent.
 pub const WINDOW_MAX: usize = 32_768;
-/// How long an import waits for the managers, which its writes do not need.
-const MANAGERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The position of a UUID's version.
 const VERSION_SHIFT: u32 = 76;
 
@@ -42,6 +40,8 @@ pub struct Identity {
     pub is_new: bool,
     /// The maximum number of entries from the oldest unfinished one to the newest one that is sent.
     pub window: usize,
+    /// Whether no manager responded, so that the namespace's retention time is unknown.
+    pub lacks_managers: bool,
     /// False if the cluster has no idempotency keys.
     has_keys: bool,
     /// The time on this machine's clock from which shards may forget the import's idempotency keys.
@@ -64,6 +64,7 @@ impl Identity {
             cluster.find_namespace(namespace),
             client.new_session_dated(MANAGERS_TIMEOUT)
         );
+        let lacks_managers = matches!(found, Err(Error::Unavailable(_)));
         let policy = found.ok().flatten().and_then(|it| it.policy);
         let (age_ms, entries) = policy.map_or((DEDUP_AGE_MS, DEDUP_ENTRIES_PER_CLIENT), |it| {
             (it.dedup_age_ms, it.dedup_entries as usize)
@@ -73,6 +74,7 @@ impl Identity {
         let id = given.or((!has_keys).then(|| session.next_request_id()));
         Identity {
             is_new: given.is_none(),
+            lacks_managers,
             has_keys,
             ..Identity::at(session.client_id().unix_ms(), age_ms, entries, id)
         }
@@ -91,6 +93,7 @@ impl Identity {
             id,
             is_new: given.is_none(),
             window,
+            lacks_managers: false,
             has_keys: true,
             expires_at_ms: clock::unix_ms().saturating_add(end_ms.saturating_sub(now_ms)),
             last_duplicate: AtomicU64::new(0),

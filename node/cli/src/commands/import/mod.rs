@@ -22,6 +22,7 @@ mod numbers;
 mod sender;
 mod table;
 mod tally;
+mod target;
 mod window;
 
 use super::client::ClientFlags;
@@ -35,7 +36,9 @@ use lookahead::Lookahead;
 use sender::Sender;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use tally::Tally;
+use target::Target;
 use tokio::sync::mpsc;
 use understudy_client::RequestId;
 use window::SendWindow;
@@ -64,6 +67,8 @@ pub struct Args {
     client: ClientFlags,
 }
 
+/// How long an import waits for the managers, which its writes do not need.
+const MANAGERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of entries that are read but not yet handed to a lane (a sequential sender task).
 const ENTRIES_MAX: usize = 1_024;
 /// The maximum total size of the entries that are read, from the oldest unacknowledged one on.
@@ -82,11 +87,14 @@ pub async fn run(args: Args) -> CommandResult {
     let context = args.client.connect().await?;
     // Check the namespace first, so that a missing one is reported once and not for every line.
     let namespace = context.namespace();
-    namespace
+    let route = namespace
         .route()
         .await
         .map_err(|error| CommandError::of("the import", &error).before_write(args.request_id))?;
-    let identity = Identity::new(&context.client, namespace.name(), args.request_id).await;
+    let (identity, target) = tokio::join!(
+        Identity::new(&context.client, namespace.name(), args.request_id),
+        Target::new(&context.client, namespace.clone(), route.namespace)
+    );
     identity.check_remembered(1)?;
     let options = LoadOptions {
         parallel: usize::from(args.parallel),
@@ -102,7 +110,7 @@ pub async fn run(args: Args) -> CommandResult {
     };
     std::thread::spawn(move || entries::read(input, &read_options, &budget, &parsed));
     let sender = Arc::new(Sender {
-        namespace,
+        target,
         identity,
         window: SendWindow::new(context.client.settings().deadline),
     });
@@ -113,6 +121,9 @@ pub async fn run(args: Args) -> CommandResult {
     };
     let mut tally = Tally::default();
     load(options, entries, send, &mut tally).await;
+    if sender.target.is_deleted().await {
+        tally.on_deleted();
+    }
     Ok(tally.report(context.output, &sender.identity))
 }
 

@@ -3,6 +3,7 @@
 use super::identity::Identity;
 use super::lanes::Job;
 use super::large_object;
+use super::target::Target;
 use super::window::SendWindow;
 use crate::commands::exit::{CommandError, Exit};
 use crate::commands::output::note;
@@ -11,12 +12,12 @@ use crate::commands::write::cut_off;
 use prost::Message;
 use std::mem::take;
 use std::sync::Once;
-use understudy_client::{Error, Namespace, Outcome, Written, check, v1};
+use understudy_client::{Error, Outcome, Written, check, v1};
 use understudy_proto::failure::Reason;
 
 #[derive(Debug)]
 pub struct Sender {
-    pub namespace: Namespace,
+    pub target: Target,
     pub identity: Identity,
     pub window: SendWindow,
 }
@@ -37,7 +38,7 @@ pub enum Stop {
     Interrupted,
     /// Nothing more runs under the import's id.
     Expired,
-    /// The namespace no longer exists.
+    /// The namespace no longer exists, although another one may have its name.
     Deleted,
 }
 
@@ -77,10 +78,15 @@ impl Sender {
     /// Prints a new id before its first use, because the process may be killed.
     fn announce(&self) {
         static ANNOUNCED: Once = Once::new();
-        if self.identity.is_new {
+        ANNOUNCED.call_once(|| {
             let id = self.identity.id;
-            ANNOUNCED.call_once(|| note!("note: to repeat this import without running a line twice, add --request-id {id}"));
-        }
+            if self.identity.is_new {
+                note!("note: to repeat this import without running a line twice, add --request-id {id}");
+            }
+            if self.identity.lacks_managers && !self.identity.is_of_session() {
+                note!("note: no manager responded, so the import assumes the default --dedup-age-ms; if the namespace has a lower one, do not repeat the import after that time");
+            }
+        });
     }
 
     /// Returns `None` if an earlier import has run the line, and the shard has forgotten its outcome.
@@ -92,8 +98,10 @@ impl Sender {
     ) -> Result<Option<Written>, Error> {
         // An invalid line gets no claim, so that it can be corrected.
         check::request(&job.ops, &[]).map_err(Error::Invalid)?;
+        self.target.check_route().await?;
+        let namespace = &self.target.namespace;
         let mut was_claimed = false;
-        if let Some(claim) = self.identity.claim(&self.namespace, &job) {
+        if let Some(claim) = self.identity.claim(namespace, &job) {
             match claim.await {
                 Ok(claimed) => (was_claimed, *is_stored) = (claimed.duplicate, true),
                 // The claim only reads. The refusal of the line itself names the permission that is needed.
@@ -103,18 +111,14 @@ impl Sender {
             }
         }
         let (id, ops) = (self.identity.request_id(&job), take(&mut job.ops));
-        let write = self.namespace.transaction().wire(ops, []);
+        let write = namespace.transaction().wire(ops, []);
         let first = match write
             .request_id(id)
             .key_is_unused(self.identity.is_new)
             .await
         {
             Err(error) if *is_stored && is_forgotten(&error) && !self.identity.has_expired() => {
-                return match self
-                    .identity
-                    .verdict(&self.namespace, &job, was_claimed)
-                    .await
-                {
+                return match self.identity.verdict(namespace, &job, was_claimed).await {
                     Ok(_) if was_claimed => Ok(None),
                     Err(failed) if !is_reused(&failed) => Err(failed),
                     _ => Err(error),
@@ -123,7 +127,7 @@ impl Sender {
             first => first?,
         };
         *is_stored = true;
-        let written = large_object::complete(&self.namespace, first, second).await;
+        let written = large_object::complete(namespace, first, second).await;
         written.map(Some)
     }
 }

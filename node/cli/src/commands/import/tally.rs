@@ -58,6 +58,9 @@ impl Tally {
                     self.stop.get_or_insert((stop, error.exit));
                     self.on_unfinished(line);
                 }
+                if stop == Some(Stop::Deleted) {
+                    self.on_deleted();
+                }
                 self.print_error(&format!("{error:#}"));
             }
             Status::Skipped => self.on_unfinished(line),
@@ -66,6 +69,11 @@ impl Tally {
                 self.print_error(&format!("error: line {line}: {why}"));
             }
         }
+    }
+
+    /// The deletion of the namespace outweighs all other results, because no line's effect remains.
+    pub fn on_deleted(&mut self) {
+        self.stop = Some((Stop::Deleted, Exit::NotFound));
     }
 
     fn on_replaced(&mut self, line: u64, key: &[u8]) {
@@ -115,6 +123,7 @@ impl Tally {
             rows
         });
         match (self.stop, self.errors) {
+            (Some((Stop::Deleted, exit)), _) => exit,
             _ if self.has_unknown => Exit::Unknown,
             (Some((_, exit)), _) => exit,
             (None, 0) => Exit::Done,
@@ -147,7 +156,7 @@ impl Tally {
                 note!("error: the import stopped, because its id has expired")
             }
             Some((Stop::Deleted, _)) => note!(
-                "error: the import stopped, because its namespace was deleted together with the loaded lines"
+                "error: the import stopped, because its namespace was deleted together with the loaded lines; a new namespace of that name may have received some of the later lines"
             ),
             // In a repeated import, a line that fails now may have run earlier.
             None if identity.is_new && self.failed > 0 && self.last_cumulative > 0 => note!(
