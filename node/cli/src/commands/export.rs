@@ -11,6 +11,7 @@ use super::bytes::Encoding;
 use super::client::ClientFlags;
 use super::etcd;
 use super::exit::{CommandError, CommandResult, Exit};
+use super::origin::CheckedScan;
 use super::output::{Progress, note};
 use super::show::object_json;
 use super::unfinished::UnfinishedExport;
@@ -52,15 +53,10 @@ pub async fn run(args: Args) -> CommandResult {
     if args.consistent {
         return consistent::run(&args, &context, prefix).await;
     }
-    let mut scan = context
-        .namespace()
-        .scan()
-        .prefix(prefix.clone())
-        .page_size(10_000);
-    let mut page = scan
-        .next_page_with_expiry()
-        .await
-        .map_err(|error| CommandError::of("the export", &error))?;
+    let namespace = context.namespace();
+    let scan = namespace.scan().prefix(prefix.clone()).page_size(10_000);
+    let mut scan = CheckedScan::new("the export", &context.client, namespace, scan).await?;
+    let mut page = scan.next_page().await?;
     let mut out = args.open(context.namespace_name(), &prefix)?;
     let failed = |error: io::Error| args.write_error(error);
     let mut progress = Progress::new();
@@ -70,10 +66,7 @@ pub async fn run(args: Args) -> CommandResult {
                 .map_err(failed)?;
         }
         progress.update(|| format!("{} objects", out.count));
-        page = scan
-            .next_page_with_expiry()
-            .await
-            .map_err(|error| CommandError::of("the export", &error))?;
+        page = scan.next_page().await?;
     }
     drop(progress);
     args.complete(out, &context.namespace()).await?;

@@ -54,6 +54,7 @@ mod namespace_growth;
 mod namespace_mode;
 mod namespace_sizes;
 mod naming;
+mod origin;
 mod orphans;
 mod output;
 mod overview;

@@ -4,6 +4,7 @@ use super::bytes::{Encoding, to_json, to_text};
 use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult, Exit};
 use super::listing::Table;
+use super::origin::CheckedScan;
 use super::output::Output;
 use super::show::{add_expiry_fields, object_json, object_text, position_and_expiry_text};
 use serde_json::json;
@@ -44,18 +45,17 @@ pub struct Args {
 
 pub async fn run(args: Args) -> CommandResult {
     let context = args.client.connect().await?;
-    let mut scan = args.scan(&context.namespace())?;
+    let scan = args.scan(&context.namespace())?;
+    let mut scan = CheckedScan::new("the scan", &context.client, context.namespace(), scan).await?;
     let mut left = args.limit.unwrap_or(u64::MAX);
     let mut table = Table::new(match args.keys_only {
         true => &["KEY"],
         false => &["KEY", "VALUE", "PAIR"],
     });
     while left > 0 {
-        let page = scan
-            .next_page_with_expiry()
-            .await
-            .map_err(|error| CommandError::of("the scan", &error))?;
-        let Some(page) = page else { break };
+        let Some(page) = scan.next_page().await? else {
+            break;
+        };
         let limit = usize::try_from(left).unwrap_or(usize::MAX);
         for object in page.objects.iter().take(limit) {
             left -= 1;

@@ -224,6 +224,16 @@ async fn an_import_fails_if_its_namespace_is_recreated() {
     }
 }
 
+/// A manager without a majority may not know an existing namespace, so its word alone must not fail the import.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_namespace_that_is_missing_only_after_the_last_line_does_not_fail_the_import() {
+    let (cluster, _dir) = start(1, "--shards 2").await;
+    let child = begin_import(&cluster, IMPORT).await;
+    delete_namespace(&cluster).await;
+    assert_eq!(end_import(child, "", 0).0["loaded"], 5);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn an_import_continues_when_its_namespace_grows() {

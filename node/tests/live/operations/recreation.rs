@@ -2,6 +2,9 @@
 
 use super::*;
 use crate::cluster;
+use crate::running::Running;
+use std::io::{BufRead, BufReader, read_to_string};
+use std::process::Stdio;
 use understudy_client::{Client, Namespace, Settings};
 
 const KEYS: u64 = 16;
@@ -153,5 +156,38 @@ async fn reads_of_several_shards_miss_no_key_of_a_recreated_namespace() {
         let keys = (0..KEYS).map(|n| format!("k/{{{n}}}"));
         let objects = outdated[2].read_many(keys).await.unwrap();
         assert_eq!(objects.iter().flatten().count() as u64, KEYS, "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts real processes; run by the gate's live part"]
+async fn a_long_listing_fails_after_a_recreation_but_not_after_a_growth() {
+    let (cluster, _dir) = cluster::cluster(1, 1, &[]).await;
+    create(&cluster, "default", 1);
+    // The objects fill several pages, and the first page does not fit into the pipe.
+    let lines = (0..100).map(|n| format!("k/{n},{}\n", "x".repeat(40_000)));
+    let table = "key,value\n".to_string() + &lines.collect::<String>();
+    for command in ["export", "scan"] {
+        for is_recreated in [false, true] {
+            feed(&cluster, "import", &table, 0);
+            let args = [command, "-o", "json"];
+            let mut listing = crate::run_cli::command(&cluster.endpoints().join(","), &args);
+            let listing = listing.stdout(Stdio::piped()).stderr(Stdio::piped());
+            let mut child = Running(listing.spawn().unwrap());
+            let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
+            lines.next().unwrap().unwrap();
+            if is_recreated {
+                run(&cluster, "namespace delete default", 0);
+                create(&cluster, "default", 1);
+            } else {
+                let grow = "namespace alter default --shards 2 --separate-keys";
+                run(&cluster, grow, 0);
+            }
+            let count = 1 + lines.count();
+            let messages = read_to_string(child.0.stderr.take().unwrap()).unwrap();
+            let status = child.0.wait().unwrap().code().unwrap();
+            let expected = (if is_recreated { 3 } else { 0 }, !is_recreated);
+            assert_eq!((status, count == 100), expected, "{command}: {messages}");
+        }
     }
 }

@@ -17,9 +17,9 @@
 //!
 //! A cluster below feature level 11 has no idempotency keys. There, every import uses a session's id, without claims.
 
-use super::MANAGERS_TIMEOUT;
 use super::lanes::Job;
 use crate::commands::exit::{CommandError, Exit};
+use crate::commands::origin::MANAGERS_TIMEOUT;
 use prost::Message;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use understudy_client::{Client, ClientId, Error, Namespace, RequestId, Sequence, Write, v1};

@@ -22,11 +22,11 @@ mod numbers;
 mod sender;
 mod table;
 mod tally;
-mod target;
 mod window;
 
 use super::client::ClientFlags;
 use super::exit::{CommandError, CommandResult};
+use super::origin::Origin;
 use super::txn::open;
 use cells::Quotes;
 use entries::{ByteBudget, ReadOptions};
@@ -36,9 +36,8 @@ use lookahead::Lookahead;
 use sender::Sender;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::AtomicBool;
 use tally::Tally;
-use target::Target;
 use tokio::sync::mpsc;
 use understudy_client::RequestId;
 use window::SendWindow;
@@ -67,8 +66,6 @@ pub struct Args {
     client: ClientFlags,
 }
 
-/// How long an import waits for the managers, which its writes do not need.
-const MANAGERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of entries that are read but not yet handed to a lane (a sequential sender task).
 const ENTRIES_MAX: usize = 1_024;
 /// The maximum total size of the entries that are read, from the oldest unacknowledged one on.
@@ -86,14 +83,12 @@ pub async fn run(args: Args) -> CommandResult {
     let input = open(args.file.as_deref())?;
     let context = args.client.connect().await?;
     // Check the namespace first, so that a missing one is reported once and not for every line.
-    let namespace = context.namespace();
-    let route = namespace
-        .route()
+    let mut origin = Origin::new(&context.client, context.namespace())
         .await
         .map_err(|error| CommandError::of("the import", &error).before_write(args.request_id))?;
-    let (identity, target) = tokio::join!(
-        Identity::new(&context.client, namespace.name(), args.request_id),
-        Target::new(&context.client, namespace.clone(), route.namespace)
+    let (identity, ()) = tokio::join!(
+        Identity::new(&context.client, context.namespace_name(), args.request_id),
+        origin.update_id()
     );
     identity.check_remembered(1)?;
     let options = LoadOptions {
@@ -110,7 +105,8 @@ pub async fn run(args: Args) -> CommandResult {
     };
     std::thread::spawn(move || entries::read(input, &read_options, &budget, &parsed));
     let sender = Arc::new(Sender {
-        target,
+        origin,
+        was_unknown: AtomicBool::new(false),
         identity,
         window: SendWindow::new(context.client.settings().deadline),
     });
@@ -121,7 +117,7 @@ pub async fn run(args: Args) -> CommandResult {
     };
     let mut tally = Tally::default();
     load(options, entries, send, &mut tally).await;
-    if sender.target.is_deleted().await {
+    if sender.is_namespace_deleted().await {
         tally.on_deleted();
     }
     Ok(tally.report(context.output, &sender.identity))

@@ -3,21 +3,24 @@
 use super::identity::Identity;
 use super::lanes::Job;
 use super::large_object;
-use super::target::Target;
 use super::window::SendWindow;
 use crate::commands::exit::{CommandError, Exit};
+use crate::commands::origin::Origin;
 use crate::commands::output::note;
 use crate::commands::show::failed_text;
 use crate::commands::write::cut_off;
 use prost::Message;
 use std::mem::take;
 use std::sync::Once;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use understudy_client::{Error, Outcome, Written, check, v1};
 use understudy_proto::failure::Reason;
 
 #[derive(Debug)]
 pub struct Sender {
-    pub target: Target,
+    pub origin: Origin,
+    /// Whether a server has refused a line because it knew no such namespace.
+    pub was_unknown: AtomicBool,
     pub identity: Identity,
     pub window: SendWindow,
 }
@@ -64,7 +67,11 @@ impl Sender {
         let result = match self.window.send(bytes as u64, sending).await {
             Ok(Some(written)) => outcome(what, &written).map_err(LineError::from),
             Ok(None) => Ok(true),
-            Err(error) => Err(line_error(&what, error)),
+            Err(error) => {
+                let reason = error.failure().map(|it| it.reason);
+                (self.was_unknown).fetch_or(reason == Some(Reason::NamespaceUnknown), Relaxed);
+                Err(line_error(&what, error))
+            }
         };
         if matches!(result, Ok(true)) {
             self.identity.on_duplicate(number);
@@ -73,6 +80,13 @@ impl Sender {
             is_stored: is_stored || failed.is_stored,
             ..failed
         })
+    }
+
+    /// Asks the managers after the last line. A false alarm would make the user run the lines again, so a missing
+    /// namespace counts only if a line has also found it missing.
+    pub async fn is_namespace_deleted(&self) -> bool {
+        (self.was_unknown.load(Relaxed) && self.origin.is_unknown_to_managers().await)
+            || self.origin.check_at_managers().await.is_err()
     }
 
     /// Prints a new id before its first use, because the process may be killed.
@@ -98,8 +112,8 @@ impl Sender {
     ) -> Result<Option<Written>, Error> {
         // An invalid line gets no claim, so that it can be corrected.
         check::request(&job.ops, &[]).map_err(Error::Invalid)?;
-        self.target.check_route().await?;
-        let namespace = &self.target.namespace;
+        self.origin.check_cached().await.map_err(Error::NotFound)?;
+        let namespace = &self.origin.namespace;
         let mut was_claimed = false;
         if let Some(claim) = self.identity.claim(namespace, &job) {
             match claim.await {
