@@ -55,7 +55,7 @@ pub async fn run(args: Args) -> CommandResult {
     }
     let namespace = context.namespace();
     let scan = namespace.scan().prefix(prefix.clone()).page_size(10_000);
-    let mut scan = CheckedScan::new("the export", &context.client, namespace, scan).await?;
+    let mut scan = CheckedScan::new("the export", &context, scan);
     let mut page = scan.next_page().await?;
     let mut out = args.open(context.namespace_name(), &prefix)?;
     let failed = |error: io::Error| args.write_error(error);

@@ -4,6 +4,7 @@
 //! namespace's id shows the difference. Ids only increase, and a namespace that grows lists its earlier ids. A server
 //! whose tables lag therefore causes no false alarm.
 
+use super::client::Context;
 use super::exit::{CommandError, Exit};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -77,47 +78,45 @@ impl Origin {
 }
 
 /// A scan that fails if its later pages may be from another namespace than its first.
-pub struct CheckedScan {
+pub struct CheckedScan<'a> {
     /// The command, as errors name it.
     what: &'static str,
+    context: &'a Context,
     scan: Scan,
-    origin: Origin,
-    has_begun: bool,
+    /// Set after the first page, whose request checks the arguments and loads the route.
+    origin: Option<Origin>,
 }
 
-impl CheckedScan {
-    pub async fn new(
-        what: &'static str,
-        client: &Client,
-        namespace: Namespace,
-        scan: Scan,
-    ) -> Result<CheckedScan, CommandError> {
-        let origin = Origin::new(client, namespace).await;
-        Ok(CheckedScan {
+impl<'a> CheckedScan<'a> {
+    pub fn new(what: &'static str, context: &'a Context, scan: Scan) -> CheckedScan<'a> {
+        CheckedScan {
             what,
+            context,
             scan,
-            origin: origin.map_err(|error| CommandError::of(what, &error))?,
-            has_begun: false,
-        })
+            origin: None,
+        }
     }
 
     /// Returns `None` after the last page.
     pub async fn next_page(&mut self) -> Result<Option<PageWithExpiry>, CommandError> {
-        let page = self.scan.next_page_with_expiry().await;
-        let Some(page) = page.map_err(|error| CommandError::of(self.what, &error))? else {
+        let what = self.what;
+        let failed = |error: Error| CommandError::of(what, &error);
+        let Some(page) = self.scan.next_page_with_expiry().await.map_err(failed)? else {
             return Ok(None);
         };
-        if std::mem::replace(&mut self.has_begun, true) {
-            let mut checked = self.origin.check_cached().await;
-            if checked.is_ok() && page.token.is_empty() {
-                checked = self.origin.check_at_managers().await;
-            }
-            checked.map_err(|failure| {
-                let what = format!("{} is incomplete", self.what);
-                let todo = "repeat the command to read the new namespace";
-                CommandError::new(Exit::NotFound, what, failure.message, todo)
-            })?;
+        let Some(origin) = &self.origin else {
+            let origin = Origin::new(&self.context.client, self.context.namespace()).await;
+            self.origin = Some(origin.map_err(failed)?);
+            return Ok(Some(page));
+        };
+        let mut checked = origin.check_cached().await;
+        if checked.is_ok() && page.token.is_empty() {
+            checked = origin.check_at_managers().await;
         }
-        Ok(Some(page))
+        checked.map(|()| Some(page)).map_err(|failure| {
+            let what = format!("{what} is incomplete");
+            let todo = "repeat the command to read the new namespace";
+            CommandError::new(Exit::NotFound, what, failure.message, todo)
+        })
     }
 }

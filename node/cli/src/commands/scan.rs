@@ -46,7 +46,7 @@ pub struct Args {
 pub async fn run(args: Args) -> CommandResult {
     let context = args.client.connect().await?;
     let scan = args.scan(&context.namespace())?;
-    let mut scan = CheckedScan::new("the scan", &context.client, context.namespace(), scan).await?;
+    let mut scan = CheckedScan::new("the scan", &context, scan);
     let mut left = args.limit.unwrap_or(u64::MAX);
     let mut table = Table::new(match args.keys_only {
         true => &["KEY"],
