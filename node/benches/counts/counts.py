@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import stages
 from callgrind import Profile
 
-_DATA_THREADS = re.compile(r"data-\d+|store-read")
+_DATA_THREADS = re.compile(r"data-\d+|store-read|cache-load")
 _WRITER_THREAD = "writer"
 _MAINTENANCE_THREADS = re.compile(r"drainer|reclaimer|rocksdb.*")
 _COLUMNS_PER_TABLE = 5

@@ -17,10 +17,10 @@ pub struct StoreReads {
 }
 
 impl StoreReads {
-    pub fn new() -> StoreReads {
+    pub fn new(thread_name: &str) -> StoreReads {
         let mut threads = Builder::new_current_thread();
         threads
-            .thread_name("store-read")
+            .thread_name(thread_name)
             .max_blocking_threads(THREADS);
         let threads = threads.build();
         StoreReads {
@@ -59,7 +59,7 @@ mod tests {
 
     #[tokio::test]
     async fn many_reads_share_few_threads() {
-        let reads = StoreReads::new();
+        let reads = StoreReads::new("store-read");
         let read = || {
             sleep(Duration::from_millis(1));
             current().id()

@@ -19,7 +19,18 @@ use understudy_proto::v1::namespace_policy::Mode;
 const OBJECTS: usize = 8_000;
 const SESSIONS: usize = 1_000;
 const LARGE_VALUES: usize = 120;
+/// Objects that only their deletion reads, so that they are not in the cache.
+const COLD_OBJECTS: usize = 222;
 const REQUESTS: usize = 2_000;
+
+struct Reads {
+    /// The reads of the data threads.
+    waits: usize,
+    /// The reads that load the cache for a data thread.
+    loads: usize,
+    /// Includes the scans for metrics, which come at any time. So this count has no upper bound.
+    all: usize,
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "starts real processes; `make live` runs it"]
@@ -90,6 +101,10 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
         let request = put(format!("large/{n}"), &vec![7; 500_000].into());
         etcd.clone().put(request).await.unwrap();
     }
+    for n in 0..COLD_OBJECTS {
+        let request = put(format!("cold/{n}"), value);
+        etcd.clone().put(request).await.unwrap();
+    }
     stream::iter(0..REQUESTS)
         .for_each_concurrent(16, put_with_etcd)
         .await;
@@ -122,8 +137,9 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
     let count_reads = || {
         let reads = fs::read_to_string(&reads).unwrap();
         let waits = reads.matches('d').count();
-        println!("data threads made {waits} of {} reads", reads.len());
-        (waits, reads.len())
+        let (loads, all) = (reads.matches('c').count(), reads.len());
+        println!("data threads made {waits} of {all} reads, and {loads} were cache loads");
+        Reads { waits, loads, all }
     };
     for (format, first) in [("components", REQUESTS), ("operation", 2 * REQUESTS)] {
         run(&format!("namespace alter bank --forward {format}"));
@@ -131,7 +147,7 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
         stream::iter(first..first + REQUESTS)
             .for_each_concurrent(16, request)
             .await;
-        let (waits, all) = count_reads();
+        let Reads { waits, all, .. } = count_reads();
         assert!(all > REQUESTS && waits < REQUESTS / 10, "{format}");
     }
 
@@ -139,7 +155,7 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
     stream::iter(0..REQUESTS / 2)
         .for_each_concurrent(16, put_with_etcd)
         .await;
-    let (waits, all) = count_reads();
+    let Reads { waits, all, .. } = count_reads();
     assert!(all > REQUESTS / 4 && waits < all / 5);
 
     fs::write(&reads, "").unwrap();
@@ -150,7 +166,7 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
     stream::iter(REQUESTS / 2..REQUESTS)
         .for_each_concurrent(16, get_with_etcd)
         .await;
-    let (waits, all) = count_reads();
+    let Reads { waits, all, .. } = count_reads();
     assert!(all > REQUESTS / 8 && waits < all / 5);
 
     // The branch that does not run names 60 MB.
@@ -165,7 +181,8 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
         failure: large.collect(),
     };
     etcd.clone().txn(request).await.unwrap();
-    assert!((10..LARGE_VALUES * 3 / 4).contains(&count_reads().1));
+    let Reads { waits, loads, .. } = count_reads();
+    assert!((10..LARGE_VALUES * 3 / 4).contains(&(waits + loads)));
 
     fs::write(&reads, "").unwrap();
     run("namespace alter bank --pause-expiry false");
@@ -177,23 +194,23 @@ async fn data_threads_do_not_wait_for_a_slow_disk() {
     Wait::every_ms(200, START_TIMEOUT)
         .until("the sessions expire", are_gone)
         .await;
-    let (waits, all) = count_reads();
+    let Reads { waits, all, .. } = count_reads();
     assert!(all > SESSIONS / 4 && waits < all / 2);
 
     fs::write(&reads, "").unwrap();
     run("delete -n bank --prefix 70");
     run("delete -n bank --prefix 71");
-    let (waits, all) = count_reads();
-    assert!(all > 100 && waits < 100);
+    let Reads { waits, loads, .. } = count_reads();
+    assert!(loads > 50 && waits < 100);
 
     fs::write(&reads, "").unwrap();
     let request = DeleteRangeRequest {
-        key: "10".into(),
-        range_end: "12".into(),
+        key: "cold/".into(),
+        range_end: "cold0".into(),
         prev_kv: false,
     };
     let response = etcd.clone().delete_range(request).await.unwrap();
-    assert_eq!(response.get_ref().deleted, 222);
-    let (waits, all) = count_reads();
-    assert!(all > 100 && waits < 100);
+    assert_eq!(response.get_ref().deleted, COLD_OBJECTS as i64);
+    let Reads { waits, loads, .. } = count_reads();
+    assert!(loads > 50 && waits < 100);
 }
