@@ -135,3 +135,11 @@ def test_a_program_exits_with_an_open_follower(node):
 def test_a_malformed_cursor_is_refused(text):
     with pytest.raises(ValueError, match="not a cursor"):
         Cursor.parse(text)
+
+
+@pytest.mark.parametrize("stream", ["follow", "watch", "mirror"])
+def test_a_stream_refuses_an_empty_namespace_name(node, connect, stream):
+    node.script.append(error("PERMISSION_DENIED", "PERMISSION_DENIED"))
+    with pytest.raises(Refused, match="namespace is empty") as refused:
+        next(getattr(connect(node.address).namespace(""), stream)())
+    assert refused.value.reason == "FIELD_INVALID"

@@ -6,6 +6,7 @@
 
 use super::any_server::{self, Call, Idempotent};
 use crate::calls::turns::Turns;
+use crate::check;
 use crate::error::{AttemptError, Error};
 use crate::route::{Redirect, Route};
 use crate::routing::any_server::sender;
@@ -298,6 +299,8 @@ impl RouteCache {
     }
 
     async fn fetch(&self, call: Call) -> Result<(), Error> {
+        // A server would respond to an empty name with a route that lists only the nodes.
+        check::name("namespace", &self.name).map_err(Error::Invalid)?;
         let send = sender!(NamingClient::new, route, self.request(0));
         let wire = any_server::call(&self.shared, call, send).await?;
         self.shared.learn_addresses(&wire);

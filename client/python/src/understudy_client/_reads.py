@@ -110,6 +110,10 @@ def layout(scope: Scope, deadline: float) -> Plan[tuple[int, int]]:
 
 
 def route(scope: Scope, deadline: float) -> Plan[naming_pb2.RouteResponse]:
+    # A server would respond to an empty name with a route that lists only the nodes.
+    if not scope.name:
+        details = {"applied": "no", "field": "namespace"}
+        raise Refused("FIELD_INVALID: namespace is empty", "FIELD_INVALID", details)
     request = naming_pb2.RouteRequest(namespace=scope.name, site=scope.core.settings.site)
     return cast(naming_pb2.RouteResponse, (yield from call(scope.core, ROUTE, request, deadline, None)))
 

@@ -165,8 +165,18 @@ async fn a_long_listing_fails_after_a_recreation_but_not_after_a_growth() {
     let (cluster, _dir) = cluster::cluster(1, 1, &[]).await;
     // The check for a recreation must not change the status of a listing that sends no request.
     run(&cluster, "scan --limit 0", 0);
-    run(&cluster, "scan --namespace=", 2);
-    run(&cluster, "export --namespace=", 2);
+    for command in [
+        "scan",
+        "export",
+        "log 0",
+        "orphans",
+        "conflicts list",
+        "subscribers list",
+        "import /dev/null",
+        "delete --prefix k",
+    ] {
+        run(&cluster, &format!("{command} --namespace="), 2);
+    }
     create(&cluster, "default", 1);
     // The objects fill several pages, and the first page does not fit into the pipe.
     let lines = (0..100).map(|n| format!("k/{n},{}\n", "x".repeat(40_000)));
