@@ -12,6 +12,7 @@ use understudy_client::v1::request_log_client::RequestLogClient;
 use understudy_client::v1::{Call, ExecuteRequest, FollowRequest, objects_client::ObjectsClient};
 use understudy_client::v1::{WatchRequest, watch_response::Kind};
 use understudy_client::{Client, Error, Event, MirrorEventKind, Namespace, ReadLevel, Settings};
+use understudy_proto::shard_of_key::shard_index;
 
 const LEDGER: &str = "--mode in_sync --shards 1 --transactions";
 
@@ -208,6 +209,9 @@ async fn a_prefix_deletion_that_names_no_layout_reaches_the_new_shards_once() {
     fill(&bank, "early/", 20).await;
     fill(&bank, "late/", 30).await;
     fill(&bank, "one/", 20).await;
+    let mut keys = (0..).map(|number| format!("far/{number}"));
+    let far_key = keys.find(|key| shard_index(key.as_bytes(), 4) != 0);
+    bank.put(far_key.unwrap(), "").await.unwrap();
     let fresh = connect(&cluster, true).await.namespace("bank");
     let built_without_route = fresh.delete_prefix_in(0, "one/");
     let endpoint = cluster.member("node-1").unwrap().endpoint();
@@ -232,15 +236,37 @@ async fn a_prefix_deletion_that_names_no_layout_reaches_the_new_shards_once() {
     // Today's library always names a layout, so only the shard that it names is affected.
     let deleted = built_without_route.await.unwrap().deleted().unwrap();
     assert!((1..20).contains(&deleted), "{deleted}");
-    assert_eq!(bank.count().await.unwrap(), 20 - deleted);
+    assert_eq!(bank.count().await.unwrap(), 21 - deleted);
     assert!(
         format!("{:?}", done.outcome).contains("b\"30\""),
         "{done:?}"
     );
-    for (request, response) in [(early, first), (late, done)] {
-        let again = objects.execute(request).await.unwrap().into_inner();
+    // This call finds nothing in the shard that it names.
+    let far = deletion("far/");
+    let mut first_attempt = far.clone();
+    first_attempt.call.as_mut().unwrap().first_attempt = true;
+    let far_done = objects.execute(first_attempt).await.unwrap().into_inner();
+    assert_eq!(bank.count().prefix("far/").await.unwrap(), 0);
+    let mut calls = vec![(early, first), (late, done)];
+    for (request, response) in &calls {
+        let again = objects.execute(request.clone()).await.unwrap().into_inner();
         assert_eq!(again.outcome, response.outcome);
     }
+    // The nodes stop extending deletions 10 s after the switch.
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    calls.push((far, far_done));
+    for (request, response) in calls {
+        let again = objects.execute(request).await.unwrap().into_inner();
+        assert_eq!(again.outcome, response.outcome, "a late retry");
+    }
+    // A new call now affects only the shard that it names, and so does its retry.
+    fill(&bank, "later/", 30).await;
+    let later = deletion("later/");
+    let done = objects.execute(later.clone()).await.unwrap().into_inner();
+    let again = objects.execute(later).await.unwrap().into_inner();
+    assert_eq!(again.outcome, done.outcome);
+    let left = bank.count().prefix("later/").await.unwrap();
+    assert!((1..30).contains(&left), "{left}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -117,7 +117,9 @@ def delete_prefix(call, name):
         for number in range(6):
             call("put", f"{name}/{number}")
         yield
-        yield expect(call("delete_prefix", f"{name}/"), 6)
+        deleted = call("delete_prefix", f"{name}/")
+        assert deleted == 6, f"deleted {deleted} of 6 keys, and left {call('scan', f'{name}/')}"
+        yield
 
 
 def outcome(call, name):

@@ -13,6 +13,7 @@ use super::gathering::Gathering;
 use super::other_layout::adapt_write;
 use super::prefix_deletion;
 use crate::data_node::node::{Deadline, Earlier, Node, Patience, Retries, deadline_passed};
+use crate::data_node::services::request_log::logged_outcomes;
 use crate::request_ids::{self, IdClaim};
 use crate::shard::admission::{LARGE_WRITE_BYTES, admit_forwarded};
 use crate::shard::{ClientWrite, Responder, Traffic};
@@ -428,7 +429,7 @@ impl<'a> Write<'a> {
         }
         if let Ok(namespace) = &namespace {
             if let Some(division) = prefix_deletion::divide(node, namespace, request) {
-                return self.attempt_all(division, request).await;
+                return self.attempt_all(division, namespace, request).await;
             }
             adapt_write(namespace, request)?;
         }
@@ -511,13 +512,18 @@ impl<'a> Write<'a> {
     fn attempt_all<'b>(
         self,
         division: prefix_deletion::Division,
+        namespace: &'b Namespace,
         request: &'b v1::ExecuteRequest,
     ) -> BoxFuture<'b, Result<v1::ExecuteResponse, Failure>>
     where
         'a: 'b,
     {
         let run = move |mut call| async move { self.attempt(&mut call).await };
-        Box::pin(prefix_deletion::run_all(division, request, run))
+        let logged = async move {
+            let id = request_ids::of_write(request)?;
+            logged_outcomes(self.node, namespace, id).await
+        };
+        Box::pin(prefix_deletion::run_all(division, request, run, logged))
     }
 }
 

@@ -12,6 +12,7 @@ mod outcome;
 mod part_fates;
 mod records;
 
+pub(super) use outcome::logged_outcomes;
 pub(super) use records::{LogCursor, with_acked_end};
 
 use crate::data_node::node::{
