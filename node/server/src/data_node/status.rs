@@ -9,7 +9,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use serde_json::json;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
-use understudy_protocol::store::Stored;
+use understudy_protocol::store::{DiskSpace, Stored};
 use understudy_runtime::admin::{Admin, LimitUsage};
 use understudy_runtime::clock;
 use understudy_runtime::memory::Budget;
@@ -270,7 +270,7 @@ impl Collector for StoreMetrics {
             (
                 "store_full",
                 "1 while the free disk space is below the reserve, so that writes that add data are refused",
-                u64::from(node.writer.state() == State::Full),
+                u64::from(is_below_reserve(&node)),
             ),
             (
                 "store_memory_bytes",
@@ -330,6 +330,12 @@ fn limits(node: &Node, budget: &Budget) -> Vec<LimitUsage> {
     let all = [filters, files].into_iter().chain(disk);
     all.map(|(name, used, max)| (name, used as usize, max as usize))
         .collect()
+}
+
+/// The writer also waits after "no space left" from a disk that reports free space. Such a disk is not full, but failing.
+fn is_below_reserve(node: &Node) -> bool {
+    node.writer.state() == State::Full
+        && matches!(node.database.disk_space(), DiskSpace::Short { .. })
 }
 
 fn clock_skew_ms(node: &Node) -> u64 {

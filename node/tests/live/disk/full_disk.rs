@@ -232,12 +232,13 @@ async fn node_with_a_failing_disk_hands_over_its_primaries_and_recovers_on_a_hea
 
     let free_before = disk.top.free_mib();
     let filler = disk.fail();
+    // The first errors may be "no space left". They must raise the alert too, because the node has its reserve.
+    assert!(writes_fail(&cluster, VICTIM).await, "its disk is broken");
     until_primaries(&client, node, |count| count == 0).await;
     assert!(
         free_before > 7 * DISK_MIB && disk.top.free_mib() > 7 * DISK_MIB,
         "the file system reports free space"
     );
-    assert!(writes_fail(&cluster, VICTIM).await, "its disk is broken");
     load.wait_for_writes(500).await;
     assert_serves_reads(&cluster, node).await;
     assert_forwards_writes(&cluster, &client).await;
