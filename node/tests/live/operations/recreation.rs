@@ -163,7 +163,7 @@ async fn reads_of_several_shards_miss_no_key_of_a_recreated_namespace() {
 #[ignore = "starts real processes; run by the gate's live part"]
 async fn a_long_listing_fails_after_a_recreation_but_not_after_a_growth() {
     let (cluster, _dir) = cluster::cluster(1, 1, &[]).await;
-    // The check for a recreation must not change the status of a listing that sends no request.
+    // The check for a recreation must not change the status of a listing that sends no request, or of an invalid name.
     run(&cluster, "scan --limit 0", 0);
     for command in [
         "scan",
@@ -175,7 +175,9 @@ async fn a_long_listing_fails_after_a_recreation_but_not_after_a_growth() {
         "import /dev/null",
         "delete --prefix k",
     ] {
-        run(&cluster, &format!("{command} --namespace="), 2);
+        for name in ["", "a\x07b", &"n".repeat(256)] {
+            run(&cluster, &format!("{command} --namespace={name}"), 2);
+        }
     }
     create(&cluster, "default", 1);
     // The objects fill several pages, and the first page does not fit into the pipe.
