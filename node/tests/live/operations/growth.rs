@@ -210,7 +210,7 @@ async fn a_prefix_deletion_that_names_no_layout_reaches_the_new_shards_once() {
     fill(&bank, "late/", 30).await;
     fill(&bank, "one/", 20).await;
     let mut keys = (0..).map(|number| format!("far/{number}"));
-    let far_key = keys.find(|key| shard_index(key.as_bytes(), 4) != 0);
+    let far_key = keys.find(|key| shard_index(key.as_bytes(), 4) == 3);
     bank.put(far_key.unwrap(), "").await.unwrap();
     let fresh = connect(&cluster, true).await.namespace("bank");
     let built_without_route = fresh.delete_prefix_in(0, "one/");
@@ -241,7 +241,7 @@ async fn a_prefix_deletion_that_names_no_layout_reaches_the_new_shards_once() {
         format!("{:?}", done.outcome).contains("b\"30\""),
         "{done:?}"
     );
-    // This call finds nothing in the shard that it names.
+    // This call finds nothing in its first shards.
     let far = deletion("far/");
     let mut first_attempt = far.clone();
     first_attempt.call.as_mut().unwrap().first_attempt = true;
@@ -267,6 +267,24 @@ async fn a_prefix_deletion_that_names_no_layout_reaches_the_new_shards_once() {
     assert_eq!(again.outcome, done.outcome);
     let left = bank.count().prefix("later/").await.unwrap();
     assert!((1..30).contains(&left), "{left}");
+
+    // Another shard has a number under the same idempotency key. The response must not include that number.
+    let mut keys = (0..).map(|number| format!("secret/{number}"));
+    let secret = keys
+        .find(|key| shard_index(key.as_bytes(), 4) == 1)
+        .unwrap();
+    bank.put(secret.clone(), "731942").await.unwrap();
+    let read = bank.transaction().read(secret.clone()).delete(secret);
+    read.idempotency_key("shared").await.unwrap();
+    let keyed = ExecuteRequest {
+        idempotency_key: "shared".into(),
+        request_id: None,
+        ..deletion("nothing/")
+    };
+    for _attempt in 0..2 {
+        let result = format!("{:?}", objects.execute(keyed.clone()).await);
+        assert!(!result.contains("731942"), "{result}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

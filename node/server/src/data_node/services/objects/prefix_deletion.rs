@@ -4,26 +4,29 @@
 //! The node runs the call in every shard that has keys of the named one, under the same request id. A caller that knows the new
 //! shards then finds some of them done already.
 //!
-//! # Why a retry counts every deleted object once
-//!
-//! A retry may come too late to be extended, so it may run in fewer shards than an earlier attempt. Every attempt begins with
-//! the named shard. If that shard has run the call before, the retry therefore looks up the outcomes in all other shards. Each
-//! run has its own log position, which the children of its shard repeat, so the sum has one number for each position.
+//! A retry must run in all shards of the earlier attempts, or its sum would be too low. It may arrive when a new call is no longer
+//! extended, so for a longer time the node asks whether an attempt has reached its second shard. The sum comes only from the
+//! responses of the parts, for which each shard checks the content and the caller's rights.
 
 use crate::data_node::node::{Node, SWITCH_WINDOW};
-use std::collections::HashMap;
-use std::iter::StepBy;
-use std::ops::Range;
+use std::collections::HashSet;
+use std::time::Duration;
 use understudy_proto::failure::{Failure, Reason};
 use understudy_proto::shard_of_key::tag;
 use understudy_proto::v1;
-use understudy_proto::v1::get_outcome_response::Found;
 use understudy_protocol::computed::DELETE_PREFIX;
 use understudy_protocol::tables::Namespace;
 
-/// The shards in which a call runs, beginning with the one that the request names.
+/// The time after a switch within which a retry completes an extended call.
+const RETRY_WINDOW: Duration = Duration::from_secs(60);
+
+/// The shards in which a call runs: the one that the request names, and every later one at a multiple of `stride` from it.
 pub(super) struct Division {
-    indexes: StepBy<Range<u32>>,
+    index: u32,
+    /// The number of shards that the caller may have known.
+    stride: u32,
+    /// The smaller strides that an earlier attempt may have had, in ascending order.
+    earlier_strides: Vec<u32>,
     shard_count: u32,
 }
 
@@ -40,45 +43,74 @@ pub(super) fn divide(
         return None;
     }
     let index = request.shard.filter(|it| *it < namespace.shards)?;
-    let last = namespace.earlier.last()?;
-    let window_ms = SWITCH_WINDOW.as_millis() as u64;
-    let mut layouts = namespace.earlier.iter();
-    let oldest = layouts.find(|it| index < it.shards && last.ended_ms < it.ended_ms + window_ms);
-    let assumed = oldest.filter(|_| node.has_just_grown(namespace));
-    let stride = assumed.map_or(namespace.shards, |it| it.shards);
-    Some(Division {
-        indexes: (index..namespace.shards).step_by(stride as usize),
-        shard_count: namespace.shards,
-    })
+    let since_switch = node.directory.read().switched_at(namespace.id)?.elapsed();
+    Division::after_switch(namespace, index, since_switch)
+}
+
+impl Division {
+    fn after_switch(namespace: &Namespace, index: u32, since_switch: Duration) -> Option<Division> {
+        let last_ms = namespace.earlier.last()?.ended_ms;
+        let strides_within = |window: Duration| {
+            let recent = namespace.earlier.iter().filter(move |it| {
+                since_switch < window && last_ms < it.ended_ms + window.as_millis() as u64
+            });
+            recent.map(|it| it.shards).filter(move |it| index < *it)
+        };
+        let stride = strides_within(SWITCH_WINDOW).next();
+        let stride = stride.unwrap_or(namespace.shards);
+        let earlier_strides = strides_within(RETRY_WINDOW).filter(|it| *it < stride);
+        (since_switch < RETRY_WINDOW).then(|| Division {
+            index,
+            stride,
+            earlier_strides: earlier_strides.collect(),
+            shard_count: namespace.shards,
+        })
+    }
+
+    /// Adds the shards of earlier attempts. `has_request` returns whether the shard with this index knows the request's id.
+    pub(super) async fn include_earlier_attempts<F>(
+        &mut self,
+        has_request: impl Fn(u32) -> F,
+    ) -> Result<(), Failure>
+    where
+        F: Future<Output = Result<bool, Failure>>,
+    {
+        for stride in std::mem::take(&mut self.earlier_strides) {
+            if has_request(self.index + stride).await? {
+                self.stride = stride;
+                break;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Runs the call in each shard in turn. Returns the first response with the sum of all, or the first result that is not a success.
-/// `logged` looks up the request's outcomes in all shards, and is awaited only for a retry.
 pub(super) async fn run_all<F>(
     division: Division,
     request: &v1::ExecuteRequest,
     run: impl Fn(v1::ExecuteRequest) -> F,
-    logged: impl Future<Output = Result<Vec<Found>, Failure>>,
 ) -> Result<v1::ExecuteResponse, Failure>
 where
     F: Future<Output = Result<v1::ExecuteResponse, Failure>>,
 {
-    let may_have_run = |failure: Failure| Failure::unknown(failure.reason, failure.message);
-    let (mut first, mut counts) = (None, HashMap::new());
-    let is_extended = division.indexes.len() > 1;
-    for index in division.indexes {
+    let (mut first, mut sum, mut positions) = (None, 0, HashSet::new());
+    let is_extended = division.stride < division.shard_count;
+    for index in (division.index..division.shard_count).step_by(division.stride as usize) {
         let mut part = request.clone();
-        (part.shard, part.refuse_forwarding) = (Some(index), false);
+        part.shard = Some(index);
+        part.refuse_forwarding &= !is_extended;
         let call = part.call.get_or_insert_default();
         call.shard_count = division.shard_count;
-        // The named shard must log the call even if it deletes nothing, so that a retry is recognised.
+        // The second shard must log the call even if it deletes nothing, so that a retry finds the call there.
         call.first_attempt &= !is_extended;
         let result = run(part).await.map_err(retry_in_other_layout);
         let mut response = result.map_err(|failure| match first {
-            Some(_) => may_have_run(failure),
+            Some(_) => Failure::unknown(failure.reason, failure.message),
             None => failure,
         })?;
-        let Some(deleted) = deleted(&mut response.outcome) else {
+        let deleted = output(&mut response).and_then(|it| str::from_utf8(it).ok()?.parse().ok());
+        let Some::<u64>(deleted) = deleted else {
             // The outcome would state that nothing was deleted.
             let why = format!(
                 "the namespace has grown, and the prefix was deleted in some new shards, but not in shard {index}; delete it again"
@@ -88,17 +120,15 @@ where
                 None => Ok(response),
             };
         };
-        counts.insert(response.pair, deleted);
+        // If the call ran before the switch, every shard repeats that response.
+        if positions.insert(response.pair) {
+            sum += deleted;
+        }
         first.get_or_insert(response);
     }
     let mut response = first.unwrap_or_default();
-    if response.duplicate {
-        for mut found in logged.await.map_err(may_have_run)? {
-            counts.extend(deleted(&mut found.outcome).map(|count| (found.pair, count)));
-        }
-    }
-    if let Some(output) = output(&mut response.outcome) {
-        *output = counts.values().sum::<u64>().to_string().into();
+    if let Some(output) = output(&mut response) {
+        *output = sum.to_string().into();
     }
     Ok(response)
 }
@@ -115,14 +145,9 @@ fn retry_in_other_layout(failure: Failure) -> Failure {
     }
 }
 
-/// Returns the number of deleted objects, if the function has run.
-fn deleted(outcome: &mut Option<v1::Outcome>) -> Option<u64> {
-    str::from_utf8(output(outcome)?).ok()?.parse().ok()
-}
-
 /// Returns the function's output, if the function has run.
-fn output(outcome: &mut Option<v1::Outcome>) -> Option<&mut bytes::Bytes> {
-    let result = outcome.as_mut()?.results.first_mut()?;
+fn output(response: &mut v1::ExecuteResponse) -> Option<&mut bytes::Bytes> {
+    let result = response.outcome.as_mut()?.results.first_mut()?;
     let v1::op_result::Kind::Object(found) = result.kind.as_mut()? else {
         return None;
     };
@@ -136,15 +161,19 @@ fn output(outcome: &mut Option<v1::Outcome>) -> Option<&mut bytes::Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::future::pending;
     use understudy_proto::failure::Applied;
+
+    fn in_all(shard_count: u32) -> Division {
+        Division {
+            index: 0,
+            stride: 1,
+            earlier_strides: Vec::new(),
+            shard_count,
+        }
+    }
 
     /// Runs a deletion in two shards, of which one has too many objects.
     async fn delete_with_large_shard(large: u32) -> Result<v1::ExecuteResponse, Failure> {
-        let division = Division {
-            indexes: (0..2).step_by(1),
-            shard_count: 2,
-        };
         let run = |part: v1::ExecuteRequest| async move {
             let kind = Some(v1::value::Kind::Data("1".into()));
             let component = v1::Component {
@@ -166,7 +195,7 @@ mod tests {
                 ..v1::ExecuteResponse::default()
             })
         };
-        run_all(division, &v1::ExecuteRequest::default(), run, pending()).await
+        run_all(in_all(2), &v1::ExecuteRequest::default(), run).await
     }
 
     #[tokio::test]
@@ -180,14 +209,27 @@ mod tests {
 
     #[tokio::test]
     async fn a_switch_after_the_division_does_not_end_the_retries() {
-        let division = Division {
-            indexes: (0..4).step_by(1),
-            shard_count: 4,
-        };
         let grown = Failure::no(Reason::NotAllowed, "has grown").with("shards", "8");
         assert!(grown.ends_retries());
         let run = |_| async { Err(grown.clone()) };
-        let result = run_all(division, &v1::ExecuteRequest::default(), run, pending()).await;
+        let result = run_all(in_all(4), &v1::ExecuteRequest::default(), run).await;
         assert!(!result.unwrap_err().ends_retries());
+    }
+
+    #[tokio::test]
+    async fn a_retry_gets_the_smallest_stride_of_its_earlier_attempts() {
+        for (reached, expected) in [(vec![0], 8), (vec![0, 4], 4), (vec![0, 1, 4], 1)] {
+            let mut division = Division {
+                stride: 8,
+                earlier_strides: vec![1, 4],
+                ..in_all(8)
+            };
+            let has_request = |index| std::future::ready(Ok(reached.contains(&index)));
+            division
+                .include_earlier_attempts(has_request)
+                .await
+                .unwrap();
+            assert_eq!(division.stride, expected, "{reached:?}");
+        }
     }
 }

@@ -13,7 +13,7 @@ use super::gathering::Gathering;
 use super::other_layout::adapt_write;
 use super::prefix_deletion;
 use crate::data_node::node::{Deadline, Earlier, Node, Patience, Retries, deadline_passed};
-use crate::data_node::services::request_log::logged_outcomes;
+use crate::data_node::services::request_log::is_logged;
 use crate::request_ids::{self, IdClaim};
 use crate::shard::admission::{LARGE_WRITE_BYTES, admit_forwarded};
 use crate::shard::{ClientWrite, Responder, Traffic};
@@ -511,7 +511,7 @@ impl<'a> Write<'a> {
     /// Makes one attempt at each part of a divided prefix deletion.
     fn attempt_all<'b>(
         self,
-        division: prefix_deletion::Division,
+        mut division: prefix_deletion::Division,
         namespace: &'b Namespace,
         request: &'b v1::ExecuteRequest,
     ) -> BoxFuture<'b, Result<v1::ExecuteResponse, Failure>>
@@ -519,11 +519,15 @@ impl<'a> Write<'a> {
         'a: 'b,
     {
         let run = move |mut call| async move { self.attempt(&mut call).await };
-        let logged = async move {
+        let deadline = Deadline::after(self.arrived, request.deadline_ms);
+        let has_request = move |index| async move {
             let id = request_ids::of_write(request)?;
-            logged_outcomes(self.node, namespace, id).await
+            is_logged(self.node, namespace, index, id, deadline.left()).await
         };
-        Box::pin(prefix_deletion::run_all(division, request, run, logged))
+        Box::pin(async move {
+            division.include_earlier_attempts(has_request).await?;
+            prefix_deletion::run_all(division, request, run).await
+        })
     }
 }
 

@@ -12,7 +12,7 @@ mod outcome;
 mod part_fates;
 mod records;
 
-pub(super) use outcome::logged_outcomes;
+pub(super) use outcome::is_logged;
 pub(super) use records::{LogCursor, with_acked_end};
 
 use crate::data_node::node::{

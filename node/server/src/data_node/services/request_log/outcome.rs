@@ -107,32 +107,40 @@ pub(super) async fn get(
     Ok(response)
 }
 
-/// Returns the request's outcomes in the logs of all primaries. Writes no fence, and fails if a shard is unserved.
-pub(in crate::data_node::services) async fn logged_outcomes(
+/// Asks the primary of one shard whether it has an outcome under the request's id, or may have dropped one. Writes no fence.
+pub(in crate::data_node::services) async fn is_logged(
     node: &Node,
     namespace: &Namespace,
+    index: u32,
     id: RequestId,
-) -> Result<Vec<Found>, Failure> {
+    left: Duration,
+) -> Result<bool, Failure> {
     let request = &v1::GetOutcomeRequest {
         namespace: namespace.name.clone(),
         request_id: Some(wire::request_id(id)),
+        shard: Some(index),
+        local_only: true,
         shard_count: namespace.shards,
         ..v1::GetOutcomeRequest::default()
     };
     let query = Query {
         request,
         namespace,
-        indexes: 0..namespace.shards,
+        indexes: index..index + 1,
         id,
     };
-    let until = Instant::now() + round_time(query.indexes.len());
-    let mut response = query_all(node, &query, false, until).await?;
-    if let Some(index) = response.unserved_shards.first() {
-        let why = format!("the primary of shard {index} has not reported the outcome; retry");
-        return Err(Failure::unknown(Reason::Starting, why));
+    let until = Instant::now() + round_limit(1, left);
+    let response = match namespace.shard(index).and_then(|it| node.other_primary(it)) {
+        Some(primary) => query_node(node, primary, request.clone(), until).await,
+        None => at_this_node(node, &query, false, until).await,
+    };
+    match response {
+        Ok(response) if is_complete(&response) => Ok(!response.found.is_empty()),
+        _ => {
+            let why = format!("the primary of shard {index} has not responded; retry");
+            Err(Failure::no(Reason::Starting, why))
+        }
     }
-    response.found.retain(|it| it.r#where() == Where::Log);
-    Ok(response.found)
 }
 
 /// Looks the request up in the namespace's current shards.
@@ -202,14 +210,10 @@ fn caller_timeout(request: &Request<v1::GetOutcomeRequest>) -> Duration {
     }
 }
 
-/// Returns the time that one round of queries may need.
-fn round_time(shards: usize) -> Duration {
-    OTHER_NODES_TIMEOUT + TIME_PER_SHARD * shards as u32
-}
-
 /// Returns the time limit of one round of queries, leaving time for the response to reach the caller.
 fn round_limit(shards: usize, left: Duration) -> Duration {
-    round_time(shards).min(left.mul_f64(0.9))
+    let needed = OTHER_NODES_TIMEOUT + TIME_PER_SHARD * shards as u32;
+    needed.min(left.mul_f64(0.9))
 }
 
 /// Lets a third node run the whole lookup, with half of the time, if this node has a broken link. Returns `None` if this node
