@@ -281,10 +281,10 @@ async fn a_prefix_deletion_that_names_no_layout_reaches_the_new_shards_once() {
         request_id: None,
         ..deletion("nothing/")
     };
-    for _attempt in 0..2 {
-        let result = format!("{:?}", objects.execute(keyed.clone()).await);
-        assert!(!result.contains("731942"), "{result}");
-    }
+    let first = objects.execute(keyed.clone()).await;
+    first.expect("a new call does not depend on another shard");
+    let retried = format!("{:?}", objects.execute(keyed).await);
+    assert!(!retried.contains("731942"), "{retried}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,8 +5,9 @@
 //! shards then finds some of them done already.
 //!
 //! A retry must run in all shards of the earlier attempts, or its sum would be too low. It may arrive when a new call is no longer
-//! extended, so for a longer time the node asks whether an attempt has reached its second shard. The sum comes only from the
-//! responses of the parts, for which each shard checks the content and the caller's rights.
+//! extended, so for a longer time the node checks whether the named shard has run the call before. If so, the node asks whether
+//! an attempt has reached its second shard. The sum comes only from the responses of the parts, for which each shard checks the
+//! content and the caller's rights.
 
 use crate::data_node::node::{Node, SWITCH_WINDOW};
 use std::collections::HashSet;
@@ -16,6 +17,8 @@ use understudy_proto::shard_of_key::tag;
 use understudy_proto::v1;
 use understudy_protocol::computed::DELETE_PREFIX;
 use understudy_protocol::tables::Namespace;
+use understudy_protocol::time::Instant;
+use understudy_runtime::clock;
 
 /// The time after a switch within which a retry completes an extended call.
 const RETRY_WINDOW: Duration = Duration::from_secs(60);
@@ -30,12 +33,13 @@ pub(super) struct Division {
     shard_count: u32,
 }
 
-/// Returns `None` for most requests.
+/// Returns `None` for most requests. The time of arrival decides, so that the node's own retries have the same division.
 #[inline]
 pub(super) fn divide(
     node: &Node,
     namespace: &Namespace,
     request: &v1::ExecuteRequest,
+    arrived: Instant,
 ) -> Option<Division> {
     let call = request.call.as_ref()?;
     let has_tag = tag(&call.input).len() < call.input.len();
@@ -44,7 +48,8 @@ pub(super) fn divide(
     }
     let index = request.shard.filter(|it| *it < namespace.shards)?;
     let since_switch = node.directory.read().switched_at(namespace.id)?.elapsed();
-    Division::after_switch(namespace, index, since_switch)
+    let waited = Duration::from_micros(clock::now().since(arrived).0);
+    Division::after_switch(namespace, index, since_switch.saturating_sub(waited))
 }
 
 impl Division {
@@ -67,15 +72,15 @@ impl Division {
         })
     }
 
-    /// Adds the shards of earlier attempts. `has_request` returns whether the shard with this index knows the request's id.
-    pub(super) async fn include_earlier_attempts<F>(
+    /// Adds the shards of earlier attempts.
+    async fn include_earlier_attempts<L>(
         &mut self,
-        has_request: impl Fn(u32) -> F,
+        has_request: impl Fn(u32) -> L,
     ) -> Result<(), Failure>
     where
-        F: Future<Output = Result<bool, Failure>>,
+        L: Future<Output = Result<bool, Failure>>,
     {
-        for stride in std::mem::take(&mut self.earlier_strides) {
+        for &stride in &self.earlier_strides {
             if has_request(self.index + stride).await? {
                 self.stride = stride;
                 break;
@@ -86,23 +91,27 @@ impl Division {
 }
 
 /// Runs the call in each shard in turn. Returns the first response with the sum of all, or the first result that is not a success.
-pub(super) async fn run_all<F>(
-    division: Division,
+/// `has_request` returns whether the shard with this index knows the request's id.
+pub(super) async fn run_all<F, L>(
+    mut division: Division,
     request: &v1::ExecuteRequest,
     run: impl Fn(v1::ExecuteRequest) -> F,
+    has_request: impl Fn(u32) -> L,
 ) -> Result<v1::ExecuteResponse, Failure>
 where
     F: Future<Output = Result<v1::ExecuteResponse, Failure>>,
+    L: Future<Output = Result<bool, Failure>>,
 {
     let (mut first, mut sum, mut positions) = (None, 0, HashSet::new());
-    let is_extended = division.stride < division.shard_count;
-    for index in (division.index..division.shard_count).step_by(division.stride as usize) {
+    let mut index = division.index;
+    while index < division.shard_count {
+        let is_extended = division.stride < division.shard_count;
         let mut part = request.clone();
         part.shard = Some(index);
         part.refuse_forwarding &= !is_extended;
         let call = part.call.get_or_insert_default();
         call.shard_count = division.shard_count;
-        // The second shard must log the call even if it deletes nothing, so that a retry finds the call there.
+        // A shard must log the call even if it deletes nothing, so that a retry finds the call there.
         call.first_attempt &= !is_extended;
         let result = run(part).await.map_err(retry_in_other_layout);
         let mut response = result.map_err(|failure| match first {
@@ -124,7 +133,11 @@ where
         if positions.insert(response.pair) {
             sum += deleted;
         }
+        if first.is_none() && response.duplicate {
+            division.include_earlier_attempts(&has_request).await?;
+        }
         first.get_or_insert(response);
+        index += division.stride;
     }
     let mut response = first.unwrap_or_default();
     if let Some(output) = output(&mut response) {
@@ -172,6 +185,10 @@ mod tests {
         }
     }
 
+    async fn no_lookup(index: u32) -> Result<bool, Failure> {
+        panic!("a new call must not ask shard {index}")
+    }
+
     /// Runs a deletion in two shards, of which one has too many objects.
     async fn delete_with_large_shard(large: u32) -> Result<v1::ExecuteResponse, Failure> {
         let run = |part: v1::ExecuteRequest| async move {
@@ -195,7 +212,7 @@ mod tests {
                 ..v1::ExecuteResponse::default()
             })
         };
-        run_all(in_all(2), &v1::ExecuteRequest::default(), run).await
+        run_all(in_all(2), &v1::ExecuteRequest::default(), run, no_lookup).await
     }
 
     #[tokio::test]
@@ -212,7 +229,7 @@ mod tests {
         let grown = Failure::no(Reason::NotAllowed, "has grown").with("shards", "8");
         assert!(grown.ends_retries());
         let run = |_| async { Err(grown.clone()) };
-        let result = run_all(in_all(4), &v1::ExecuteRequest::default(), run).await;
+        let result = run_all(in_all(4), &v1::ExecuteRequest::default(), run, no_lookup).await;
         assert!(!result.unwrap_err().ends_retries());
     }
 

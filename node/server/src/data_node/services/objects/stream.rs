@@ -299,8 +299,9 @@ impl Session {
     ) {
         let trace = Trace::begin(&self.node, request, self.parent);
         // An error of the adaptation is repeated in the task.
-        let is_direct =
-            |it: &Arc<Namespace>| adapt_write(it, request).is_ok() && self.is_direct(it, request);
+        let is_direct = |it: &Arc<Namespace>| {
+            adapt_write(it, request).is_ok() && self.is_direct(it, request, arrived)
+        };
         let Some(namespace) = namespace.filter(is_direct) else {
             return self.execute_in_task(ticket, take(request), arrived, trace);
         };
@@ -346,11 +347,16 @@ impl Session {
 
     /// Whether the write, which is not validated yet, has to wait only for its shard's thread. Any other write must not block
     /// the following items.
-    fn is_direct(&self, namespace: &Namespace, request: &v1::ExecuteRequest) -> bool {
+    fn is_direct(
+        &self,
+        namespace: &Namespace,
+        request: &v1::ExecuteRequest,
+        arrived: Instant,
+    ) -> bool {
         request.refuse_forwarding
             && (self.sink.is_link || write::has_small_response(request))
             && write::missing_feature(&self.node, request).is_none()
-            && prefix_deletion::divide(&self.node, namespace, request).is_none()
+            && prefix_deletion::divide(&self.node, namespace, request, arrived).is_none()
             && anchor_of(request).is_none()
     }
 

@@ -428,7 +428,7 @@ impl<'a> Write<'a> {
             namespace = node.namespace(&request.namespace);
         }
         if let Ok(namespace) = &namespace {
-            if let Some(division) = prefix_deletion::divide(node, namespace, request) {
+            if let Some(division) = prefix_deletion::divide(node, namespace, request, arrived) {
                 return self.attempt_all(division, namespace, request).await;
             }
             adapt_write(namespace, request)?;
@@ -511,7 +511,7 @@ impl<'a> Write<'a> {
     /// Makes one attempt at each part of a divided prefix deletion.
     fn attempt_all<'b>(
         self,
-        mut division: prefix_deletion::Division,
+        division: prefix_deletion::Division,
         namespace: &'b Namespace,
         request: &'b v1::ExecuteRequest,
     ) -> BoxFuture<'b, Result<v1::ExecuteResponse, Failure>>
@@ -524,10 +524,12 @@ impl<'a> Write<'a> {
             let id = request_ids::of_write(request)?;
             is_logged(self.node, namespace, index, id, deadline.left()).await
         };
-        Box::pin(async move {
-            division.include_earlier_attempts(has_request).await?;
-            prefix_deletion::run_all(division, request, run).await
-        })
+        Box::pin(prefix_deletion::run_all(
+            division,
+            request,
+            run,
+            has_request,
+        ))
     }
 }
 

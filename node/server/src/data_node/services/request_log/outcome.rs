@@ -107,7 +107,8 @@ pub(super) async fn get(
     Ok(response)
 }
 
-/// Asks the primary of one shard whether it has an outcome under the request's id, or may have dropped one. Writes no fence.
+/// Asks the primary of one shard whether it has logged the request's id, even without a commit, or may have dropped the outcome.
+/// Writes no fence.
 pub(in crate::data_node::services) async fn is_logged(
     node: &Node,
     namespace: &Namespace,
@@ -135,10 +136,12 @@ pub(in crate::data_node::services) async fn is_logged(
         None => at_this_node(node, &query, false, until).await,
     };
     match response {
-        Ok(response) if is_complete(&response) => Ok(!response.found.is_empty()),
+        Ok(response) if is_complete(&response) => {
+            Ok(!response.found.is_empty() || !response.parts.is_empty())
+        }
         _ => {
             let why = format!("the primary of shard {index} has not responded; retry");
-            Err(Failure::no(Reason::Starting, why))
+            Err(Failure::unknown(Reason::Starting, why))
         }
     }
 }
@@ -249,6 +252,9 @@ async fn at_all_nodes(
     let (has_transactions, was_complete) =
         (query.namespace.has_transactions(), is_complete(&response));
     let mut parts = part_fates(&response);
+    if !has_transactions {
+        parts.clear();
+    }
     if response.found.is_empty() && was_complete {
         if query.request.look_only {
             let why = "no node has an outcome of the request at the moment; an attempt that is in flight may still run";
@@ -273,7 +279,7 @@ async fn at_all_nodes(
             response = again;
         }
     }
-    response.parts = if has_transactions { parts } else { Vec::new() };
+    response.parts = parts;
     let may_be_known = has_transactions && !is_complete(&response);
     if may_be_known || response.found.iter().any(is_known) {
         // The request belongs to one shard, so `Expired` entries of other shards are irrelevant.
@@ -390,7 +396,10 @@ async fn at_this_node(
     while let Some(lookup) = lookups.next().await {
         let result = lookup?;
         response.found.extend(result.found);
-        if result.is_in_progress && query.namespace.has_transactions() {
+        // After a growth, `is_logged` needs this state too.
+        let namespace = query.namespace;
+        if result.is_in_progress && (namespace.has_transactions() || !namespace.earlier.is_empty())
+        {
             let (shard, fate) = (result.index, part::Fate::InProgress.into());
             response.parts.push(Part { shard, fate });
         }
